@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import nullcontext
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,19 +24,12 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_jobs
-from drkit.common.text_format import printable
+from drkit.common.text_format import format_duration, printable
 
 if TYPE_CHECKING:
-    from drkit.common.config.model import Config
+    from drkit.common.progress import Log
     from drkit.service.cronjobs.kustomize import KustomizeTree
-    from drkit.service.monitor.job_events import JobListener
-    from drkit.service.schedule.daemon import Daemon
-    from drkit.service.schedule.job_records import FinishedRun
-    from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
-    from drkit.service.schedule.jobs import ScheduledJob
-
-
-_UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
+    from drkit.service.schedule.schedule_overview import JobOverview
 
 
 def add_to(app: typer.Typer) -> None:
@@ -89,67 +82,27 @@ def once(
     """
     from drkit.common.config.time_formats import parse_duration
     from drkit.common.errors import BackupFailed, UsageError
-    from drkit.service.schedule.job_runner import JobRunner
-    from drkit.service.schedule.jobs import find_job
+    from drkit.common.values import to_document
+    from drkit.service.schedule.run_jobs import run_job_once
 
     try:
         retry_seconds = parse_duration(retry_for)
     except ValueError as error:
         raise UsageError(f"--retry-for {retry_for}: {error}") from error
-    config, file = _read_config(config_file)
-    job = find_job(config, file, name)
-    if job is None:
-        raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
-    result, status = _run_job(JobRunner(job, _create_job_context(config, file)), retry_seconds)
+    result = run_job_once(config_file, name, _job_log(), retry_seconds=retry_seconds)
     if as_json:
-        show_json({"job": job.name, **result.model_dump(mode="json")})
-    raise typer.Exit(0 if allow_partial and result.sealed and status == BackupFailed.exit_code else status)
+        show_json({"job": name, **to_document(result)})
+    is_partial = result.sealed and result.exit_status == BackupFailed.exit_code
+    raise typer.Exit(0 if allow_partial and is_partial else result.exit_status)
 
 
-def _create_job_context(config: Config, file: Path) -> SchedulerContext:
-    """Create the record store, log and listeners that all jobs share."""
-    import threading
+def _job_log() -> Log:
+    from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, make_log
 
-    from drkit.common import process
-    from drkit.common.clock import SystemClock
-    from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, JsonReporter, make_log
-    from drkit.service.monitor.notifier import Notifier
-    from drkit.service.schedule import job_process
-    from drkit.service.schedule.job_records import JobStore
-    from drkit.service.schedule.job_runner import SchedulerContext, VaultQueue
-
-    log, cluster, stopping = make_log(), config.cluster.name, threading.Event()
+    log = make_log()
     if is_verbose() and isinstance(log, JsonLog):
         os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
-    notifier = Notifier(config, SystemClock(), JsonReporter(log))
-    listeners: list[JobListener] = [notifier]
-    if metrics_args := job_process.metrics_arguments(config, file):
-        listeners.append(job_process.MetricsPublisher((*process.DRKIT_ARGV, *metrics_args), stopping, log))
-    store = JobStore(cluster, log)
-    return SchedulerContext(
-        cluster, store, VaultQueue(), SystemClock(), log, stopping, listeners, start_listeners=(notifier.started,)
-    )
-
-
-def _run_job(runner: JobRunner, retry_seconds: float) -> tuple[FinishedRun, int]:
-    """Run the job in a thread, leaving the main thread to handle signals. Return its result and exit code."""
-    from concurrent.futures import ThreadPoolExecutor
-
-    from drkit.common import process
-    from drkit.service.monitor.job_events import JobOutcome
-
-    with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(runner.run_now, retry_seconds)
-        try:
-            result = future.result()
-        except KeyboardInterrupt:
-            process.clear_interrupt()
-            runner.stop()
-            result = future.result()
-    if result.outcome is JobOutcome.INTERRUPTED:
-        return result, 130
-    status = result.exit_code
-    return result, 1 if status is None or status < 0 or result.outcome is JobOutcome.TIMED_OUT else status
+    return log
 
 
 @handle_errors
@@ -167,28 +120,12 @@ def run(
 
     Logs go to stderr: text on a terminal and JSON lines otherwise. Set DRKIT_LOG=json|text to override.
     """
-    from drkit.common import process
-    from drkit.common.progress import LOG_FORMAT_VARIABLE, LogLevel
-    from drkit.service.schedule.daemon import Daemon, supervise_wal_archiver
+    from drkit.common.progress import LOG_FORMAT_VARIABLE
+    from drkit.service.schedule.run_jobs import run_scheduler
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
-    current = _load_schedule(config_file)
-    try:
-        while True:
-            log, daemon = current.context.log, Daemon(current.jobs, current.context)
-            for name in current.unscheduled_vaults:
-                log.emit(LogLevel.WARNING, _UNSCHEDULED_WARNING.format(name))
-            archiving = supervise_wal_archiver(current.wal_config, log) if current.wal_config else nullcontext()
-            with daemon.running(), archiving:
-                log.emit(
-                    LogLevel.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}"
-                )
-                current = _wait_for_config_change(config_file, current, daemon)
-            log.emit(LogLevel.INFO, "the configuration has changed: reloading")
-    except KeyboardInterrupt:
-        process.clear_interrupt()
-        current.context.log.emit(LogLevel.INFO, "stopped")
+    run_scheduler(config_file, _job_log())
 
 
 @handle_errors
@@ -224,76 +161,46 @@ def archive(
         print_table(["SOURCE", "LAG"], [[printable(status.source), f"{status.lag_seconds} s"] for status in statuses])
 
 
-@dataclass(frozen=True)
-class _LoadedSchedule:
-    """The scheduler's jobs, and the configuration text that they came from."""
-
-    text: str
-    jobs: tuple[ScheduledJob, ...]
-    context: SchedulerContext
-    unscheduled_vaults: tuple[str, ...]
-    wal_config: Path | None = None
-    """The configuration file, if it has databases with ``continuous: true``."""
-
-
-def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
-    from drkit.common.config.loader import find_config, read_config_text
-
-    file = find_config(config_file).resolve()
-    text = read_config_text(file)
-    config, scheduled = _load_jobs(file)
-    return _LoadedSchedule(
-        text,
-        scheduled,
-        _create_job_context(config, file),
-        config.unscheduled_vaults,
-        file if config.wal_databases else None,
-    )
-
-
-def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, daemon: Daemon) -> _LoadedSchedule:
-    """Wait until the configuration has changed, is valid, and no job is running."""
-    import time
-
-    from drkit.common.config.loader import find_config, read_config_text
-    from drkit.common.errors import DrkitError
-    from drkit.common.progress import LogLevel
-    from drkit.service.schedule.daemon import RESYNC_SECONDS
-
-    last_error = ""
-    while True:
-        time.sleep(RESYNC_SECONDS)  # or until a signal
-        try:
-            text = read_config_text(find_config(config_file))
-            if text != current.text and not daemon.busy:
-                return _load_schedule(config_file)
-            last_error = "" if text == current.text else last_error
-        except DrkitError as error:
-            if error.message != last_error:
-                last_error = error.message
-                message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
-                current.context.log.emit(LogLevel.ERROR, message)
-
-
 @handle_errors
 def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Show each job's next run and last result."""
-    from drkit.common import state
-    from drkit.common.clock import SystemClock
-    from drkit.common.progress import TextLog
-    from drkit.service.schedule.job_records import HEADINGS, JobStore, ScheduleView, lock_name
+    from drkit.service.schedule.schedule_overview import read_overview
+    from drkit.vault.site import read_own_config
 
-    config, scheduled = _load_jobs(config_file)
-    cluster = config.cluster.name
-    records = JobStore(cluster, TextLog()).all(job.name for job in scheduled)
-    view = ScheduleView(cluster, state.lock_holder(lock_name(cluster)), scheduled, records, SystemClock().now())
+    overview = read_overview(*read_own_config(config_file))
     if as_json:
-        show_json(view.as_json())
+        show_json(overview)
         return
-    status = "SCHEDULER NOT RUNNING" if view.scheduler is None else f"scheduler: {view.scheduler}"
-    print_line(f"cluster {printable(cluster)}: {status}")
-    columns = [HEADINGS.index(name) for name in (HEADINGS if is_verbose() else ("JOB", "NEXT", "LAST RUN", "RESULT"))]
-    print_table([HEADINGS[column] for column in columns], [[row[column] for column in columns] for row in view.rows()])
+    status = f"scheduler: {overview.scheduler.holder}" if overview.scheduler.running else "SCHEDULER NOT RUNNING"
+    print_line(f"cluster {printable(overview.cluster)}: {status}")
+    rows = [job_row(job, overview.at) for job in overview.jobs]
+    headings = list(rows[0]) if is_verbose() else ["JOB", "NEXT", "LAST RUN", "RESULT"]
+    print_table(headings, [[row[heading] for heading in headings] for row in rows])
+
+
+def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
+    """Return a job's cells by heading. The unbounded one comes last, so that a narrow terminal cuts nothing else."""
+    from drkit.common.config.time_formats import load_time_zone
+    from drkit.service.monitor.job_events import JobOutcome
+
+    def local(moment: datetime | None) -> str:
+        return "never" if moment is None else f"{moment.astimezone(load_time_zone(job.time_zone)):%Y-%m-%d %H:%M}"
+
+    upcoming = "now" if job.next <= now else local(job.next)
+    last, result = job.last, ""
+    if last is not None:
+        streak = f" ({job.consecutive_failures} in a row)" if job.consecutive_failures > 1 else ""
+        outcome = last.outcome if last.outcome is JobOutcome.DONE else last.outcome.upper() + streak
+        result = printable(f"{outcome}: {last.summary}")
+    return {
+        "JOB": job.job,
+        "WHEN": f"{job.cron} {job.time_zone}",
+        "NEXT": f"running since {local(job.running_since)}" if job.running_since else upcoming,
+        "LAST RUN": local(last.started if last else None),
+        "TOOK": format_duration(last.seconds) if last else "",
+        "LAST SUCCESS": local(job.last_success),
+        "RESULT": result,
+    }
 
 
 @handle_errors
@@ -302,45 +209,18 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     The service runs as the current user.
     """
-    import getpass
+    from drkit.service.schedule.jobs import UNSCHEDULED_WARNING
+    from drkit.service.schedule.systemd_unit import generate_unit
+    from drkit.vault.site import read_own_config
 
-    from drkit.common import process, state
-    from drkit.common.config.loader import find_config
-    from drkit.service.schedule import daemon
-
-    config, _ = _load_jobs(config_file)
+    config, file = read_own_config(config_file)
+    text = generate_unit(config, file)
     for name in config.unscheduled_vaults:
-        print_notice(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
-    command = (*process.DRKIT_ARGV, "schedule", "run", "--config", str(find_config(config_file).resolve()))
-    installation = daemon.Installation(
-        getpass.getuser(), command, state.state_dir(), state.cache_dir(), daemon.writable_paths(config)
-    )
-    on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    text = daemon.render_unit(config.cluster.name, installation, on_servers=on_servers)
+        print_notice(f"warning: {UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
     if as_json:
         show_json({"unit": text})
     else:
         print(text, end="")
-
-
-def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ...]]:
-    from drkit.common.errors import ConfigurationError
-    from drkit.service.schedule.jobs import configured_jobs
-
-    config, file = _read_config(config_file)
-    scheduled = configured_jobs(config, file)
-    if not scheduled:
-        raise ConfigurationError(
-            f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
-        )
-    return config, scheduled
-
-
-def _read_config(config_file: Path | None) -> tuple[Config, Path]:
-    from drkit.vault.site import read_own_config
-
-    config, file = read_own_config(config_file)
-    return config, file.resolve()
 
 
 def add_cronjobs_to(app: typer.Typer) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from datetime import datetime
 from enum import StrEnum
-from typing import Any, Protocol
+from typing import Protocol
 
-from drkit.common.clock import format_timestamp
+from drkit.common.values import Timestamp, Value
 from drkit.vault.points.retention import ShrinkageNotice
 
 BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
@@ -61,8 +59,7 @@ class JobChange(StrEnum):
     """Stopped with the scheduler. The status is unchanged."""
 
 
-@dataclass(frozen=True)
-class JobEvent:
+class JobEvent(Value):
     """A finished or missed run of a job.
 
     Attributes:
@@ -86,26 +83,19 @@ class JobEvent:
     outcome: JobOutcome | None
     health_before: JobHealth
     health_after: JobHealth
-    due: datetime
-    started: datetime | None
-    ended: datetime
+    due: Timestamp
+    started: Timestamp | None
+    ended: Timestamp
     exit_code: int | None
     summary: str
     failures: int = 0
     missed: int = 0
-    last_success: datetime | None = None
+    last_success: Timestamp | None = None
     shrinkage: tuple[ShrinkageNotice, ...] = ()
 
     @property
     def needs_attention(self) -> bool:
         return self.change in (JobChange.FAILURE, JobChange.STILL_FAILING, JobChange.MISSED)
-
-    def as_json(self) -> dict[str, Any]:
-        times = {name: getattr(self, name) for name in ("due", "started", "ended", "last_success")}
-        return {
-            **asdict(self),
-            **{name: None if time is None else format_timestamp(time) for name, time in times.items()},
-        }
 
 
 class JobListener(Protocol):

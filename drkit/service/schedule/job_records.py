@@ -1,21 +1,18 @@
-"""The state of each job between runs: its transitions, its storage in one file per job, and its display."""
+"""The state of each job between runs: its transitions, and its storage in one file per job."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
-
-from pydantic import AwareDatetime, BaseModel, ConfigDict, ValidationError
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
-from drkit.common.config.time_formats import load_time_zone
+from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.progress import Log, LogLevel, TextLog
-from drkit.common.text_format import format_duration, printable
+from drkit.common.state_files import StateFile
+from drkit.common.values import Timestamp, Value
 from drkit.service.monitor.job_events import BACKUP, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
 from drkit.service.schedule.jobs import (
@@ -41,19 +38,11 @@ MISSED_AFTER = timedelta(minutes=5)
 """A run that starts later than this is reported as missed."""
 
 
-HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "RESULT")
-"""The unbounded column comes last, so that a narrow terminal truncates nothing else."""
-
-
-class _StoredModel(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="ignore")
-
-
-class StartedRun(_StoredModel):
+class StartedRun(Value):
     """A run that has started."""
 
-    due: AwareDatetime
-    started: AwareDatetime
+    due: Timestamp
+    started: Timestamp
 
 
 class FinishedRun(StartedRun):
@@ -65,7 +54,7 @@ class FinishedRun(StartedRun):
         sealed: whether the run sealed a recovery point, even a partial one.
     """
 
-    ended: AwareDatetime
+    ended: Timestamp
     seconds: float
     outcome: JobOutcome
     exit_code: int | None
@@ -74,20 +63,29 @@ class FinishedRun(StartedRun):
     sealed: bool = False
     shrinkage: tuple[ShrinkageNotice, ...] = ()
 
+    @property
+    def exit_status(self) -> int:
+        """The exit code that reports this run to an external scheduler."""
+        if self.outcome is JobOutcome.INTERRUPTED:
+            return Interrupted.exit_code
+        if self.exit_code is None or self.exit_code < 0 or self.outcome is JobOutcome.TIMED_OUT:
+            return DrkitError.exit_code
+        return self.exit_code
 
-class JobRecord(_StoredModel):
+
+class JobRecord(Value):
     """The state of one job. ``handled_until`` is the latest handled due time."""
 
     cron: str
     zone: str
-    handled_until: AwareDatetime
-    retry_at: AwareDatetime | None = None
+    handled_until: Timestamp
+    retry_at: Timestamp | None = None
     health: JobHealth = JobHealth.UNKNOWN
     failures: int = 0
     crashes: int = 0
     running: StartedRun | None = None
     last: FinishedRun | None = None
-    last_success: AwareDatetime | None = None
+    last_success: Timestamp | None = None
 
 
 def new_record(times: CronSchedule, now: datetime) -> JobRecord:
@@ -103,15 +101,13 @@ def reconcile(record: JobRecord | None, times: CronSchedule, now: datetime) -> J
     if record is None:
         return new_record(times, now)
     if (record.cron, record.zone) != (times.cron, times.zone):
-        return record.model_copy(
-            update={"cron": times.cron, "zone": times.zone, "handled_until": now, "retry_at": None}
-        )
+        return record.replace(cron=times.cron, zone=times.zone, handled_until=now, retry_at=None)
     changes: dict[str, datetime] = {}
     if (handled_until := clamp_handled_until(record.handled_until, now)) != record.handled_until:
         changes["handled_until"] = handled_until
     if record.retry_at is not None and record.retry_at - now > _MAX_RETRY_DELAY:
         changes["retry_at"] = now + _MAX_RETRY_DELAY
-    return record.model_copy(update=changes) if changes else record
+    return record.replace(**changes)
 
 
 def pending_run(record: JobRecord, now: datetime) -> DueRun | None:
@@ -138,29 +134,26 @@ def was_missed(record: JobRecord, due_run: DueRun, now: datetime) -> bool:
 
 def mark_started(record: JobRecord, due_run: DueRun, now: datetime) -> JobRecord:
     """Return the record after a run has started."""
-    return record.model_copy(update={"running": StartedRun(due=due_run.at, started=now)})
+    return record.replace(running=StartedRun(due=due_run.at, started=now))
 
 
 def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> JobRecord:
     """Return the record after a run has finished. An interrupted run stays due."""
-    updated = record.model_copy(
-        update={"running": None, "last": result, "health": health_after(result.outcome, record.health)}
-    )
+    updated = record.replace(running=None, last=result, health=health_after(result.outcome, record.health))
     if result.outcome is JobOutcome.INTERRUPTED:
         return updated
     handled_until = max(record.handled_until, result.due)
     if result.outcome is JobOutcome.DONE:
-        reset = {"failures": 0, "retry_at": None, "crashes": 0, "last_success": result.ended}
-        return updated.model_copy(update={"handled_until": handled_until, **reset})
+        return updated.replace(
+            handled_until=handled_until, failures=0, retry_at=None, crashes=0, last_success=result.ended
+        )
     failures = record.failures + 1
     if result.outcome is JobOutcome.CRASHED and record.crashes + 1 < _MAX_CRASHES:
-        return updated.model_copy(update={"failures": failures, "crashes": record.crashes + 1})
+        return updated.replace(failures=failures, crashes=record.crashes + 1)
     retry = None
     if (result.transient or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
         retry = result.ended + min(_FIRST_RETRY_DELAY * 2 ** min(failures - 1, 8), _MAX_RETRY_DELAY)
-    return updated.model_copy(
-        update={"handled_until": handled_until, "failures": failures, "crashes": 0, "retry_at": retry}
-    )
+    return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry)
 
 
 def crashed_run(run: StartedRun, now: datetime) -> FinishedRun:
@@ -206,7 +199,7 @@ class JobStore:
         """Save a record. Errors are only logged, so that a full disk does not stop the jobs."""
         self._cache[job] = record
         try:
-            state.write_durably(self._file(job), record.model_dump_json(indent=2) + "\n")
+            self._file(job).write(record)
         except OSError as error:
             self._log.emit(LogLevel.ERROR, f"cannot save the job record: {error.strerror or error}", job=job)
 
@@ -214,18 +207,15 @@ class JobStore:
         """Return the existing records of these jobs."""
         return {job: record for job in jobs if (record := self.get(job)) is not None}
 
-    def _file(self, job: str) -> Path:
-        return self._directory / f"{job.replace('/', '.')}.json"
+    def _file(self, job: str) -> StateFile[JobRecord | None]:
+        return StateFile(self._directory / f"{job.replace('/', '.')}.json", JobRecord, default=None)
 
-    def _read(self, file: Path) -> JobRecord | None:
-        try:
-            return JobRecord.model_validate_json(file.read_bytes())
-        except FileNotFoundError:
-            return None
-        except (OSError, ValidationError):
+    def _read(self, file: StateFile[JobRecord | None]) -> JobRecord | None:
+        record = file.read()
+        if record is None and file.path.exists():
             # Starting over loses the job's history but none of its future runs.
-            self._log.emit(LogLevel.WARNING, f"{file} cannot be read: treating the job as new")
-            return None
+            self._log.emit(LogLevel.WARNING, f"{file.path} cannot be read: treating the job as new")
+        return record
 
 
 def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
@@ -270,82 +260,3 @@ def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler
         every=recoverability.longest_interval(job.times.cron),
         summary="" if last is None else last.summary,
     )
-
-
-@dataclass(frozen=True)
-class ScheduleView:
-    """The status of all jobs. ``scheduler`` describes the running scheduler, if there is one."""
-
-    cluster: str
-    scheduler: str | None
-    jobs: Sequence[ScheduledJob]
-    records: Mapping[str, JobRecord]
-    now: datetime
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "cluster": self.cluster,
-            "scheduler": {"running": self.scheduler is not None, "holder": self.scheduler},
-            "jobs": [self._json(job) for job in self.jobs],
-        }
-
-    def rows(self) -> list[list[str]]:
-        """Return the table rows for ``HEADINGS``."""
-        return [self._row(job) for job in self.jobs]
-
-    def _record(self, job: ScheduledJob) -> JobRecord:
-        return reconcile(self.records.get(job.name), job.times, self.now)
-
-    def _is_running(self, record: JobRecord) -> bool:
-        # Without a scheduler, the entry is left over from a crash.
-        return record.running is not None and self.scheduler is not None
-
-    def _json(self, job: ScheduledJob) -> dict[str, Any]:
-        record = self._record(job)
-        running = record.running if self._is_running(record) else None
-        return {
-            "job": job.name,
-            "kind": job.kind,
-            "cron": job.times.cron,
-            "time_zone": job.times.zone,
-            "limit_seconds": job.limit,
-            "command": ["drkit", *job.arguments],
-            "next": format_timestamp(next_start(record)),
-            "running_since": None if running is None else format_timestamp(running.started),
-            "health": record.health.value,
-            "consecutive_failures": record.failures,
-            "last_success": None if record.last_success is None else format_timestamp(record.last_success),
-            "last": None if record.last is None else self._run_json(record.last),
-        }
-
-    @staticmethod
-    def _run_json(run: FinishedRun) -> dict[str, Any]:
-        return {
-            "due": format_timestamp(run.due),
-            "started": format_timestamp(run.started),
-            "ended": format_timestamp(run.ended),
-            "seconds": run.seconds,
-            "outcome": run.outcome.value,
-            "exit_code": run.exit_code,
-            "summary": run.summary,
-        }
-
-    def _row(self, job: ScheduledJob) -> list[str]:
-        record = self._record(job)
-        last = record.last
-        following = next_start(record)
-        success = "never" if record.last_success is None else self._local_time(job, record.last_success)
-        when = f"{job.times.cron} {job.times.zone}"
-        upcoming = "now" if following <= self.now else self._local_time(job, following)
-        if record.running is not None and self._is_running(record):
-            upcoming = f"running since {self._local_time(job, record.running.started)}"
-        if last is None:
-            return [job.name, when, upcoming, "never", "", success, ""]
-        streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
-        outcome = last.outcome.value if last.outcome is JobOutcome.DONE else f"{last.outcome.value.upper()}{streak}"
-        result = printable(f"{outcome}: {last.summary}")
-        started = self._local_time(job, last.started)
-        return [job.name, when, upcoming, started, format_duration(last.seconds), success, result]
-
-    def _local_time(self, job: ScheduledJob, moment: datetime) -> str:
-        return moment.astimezone(load_time_zone(job.times.zone)).strftime("%Y-%m-%d %H:%M")

@@ -15,16 +15,17 @@ from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import SchedulerLocked
 from drkit.common.progress import Log, LogLevel
 from drkit.common.text_format import format_duration
+from drkit.common.values import to_document
 from drkit.service.monitor.job_events import JobChange, JobEvent, JobListener, JobOutcome, classify_change
 from drkit.service.schedule import job_process, job_records
-from drkit.service.schedule.job_process import (
-    JobProcessResult,
+from drkit.service.schedule.job_process import JobProcessResult
+from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore, lock_name
+from drkit.service.schedule.job_summaries import (
     has_sealed_point,
     is_transient_failure,
     reported_shrinkage,
     summarize_run,
 )
-from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore, lock_name
 from drkit.service.schedule.jobs import DueRun, ScheduledJob
 
 _LOCK_SECONDS = 5.0
@@ -118,14 +119,14 @@ class JobRunner:
         stored = self._context.store.get(self.job.name)
         if stored is not None and stored.running is not None:
             self._finish(stored, job_records.crashed_run(stored.running, now))
-        self.next_run_time()
+        self._current_record()
 
-    def next_run_time(self) -> datetime | None:
-        """Return when the job is next due, or None while it is running."""
+    def is_due(self) -> bool:
+        """Return whether the job is due, and neither running nor queued."""
         if not self._busy.acquire(blocking=False):
-            return None
+            return False
         try:
-            return job_records.next_start(self._current_record())
+            return job_records.next_start(self._current_record()) <= self._context.clock.now()
         finally:
             self._busy.release()
 
@@ -280,7 +281,7 @@ class JobRunner:
             LogLevel.ERROR if event.needs_attention else LogLevel.INFO,
             f"{event.change.value}: {event.summary}",
             job=event.job,
-            event=event.as_json(),
+            event=to_document(event),
         )
         for listener in self._context.listeners:
             self._call_listener(partial(listener, event))

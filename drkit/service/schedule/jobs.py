@@ -21,6 +21,7 @@ from drkit.common.config.job_sections import JobConfig
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
+from drkit.common.errors import ConfigurationError
 from drkit.service.monitor.job_events import (
     BACKUP,
     CHECK,
@@ -36,6 +37,8 @@ from drkit.service.monitor.job_events import (
 
 CLUSTER_RESOURCE = "the cluster itself"
 """Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
+
+UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
 CLOCK_CORRECTION = timedelta(hours=3)
 """A larger backward jump is a correction, and jobs do not wait for the old time to return (cron(8))."""
@@ -84,6 +87,15 @@ def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tup
         in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
     """
     return (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
+
+
+def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
+    """Return the configured jobs; raise ``ConfigurationError`` if there are none."""
+    if jobs := configured_jobs(config, file.resolve()):
+        return jobs
+    raise ConfigurationError(
+        f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
+    )
 
 
 def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from drkit.common.seccomp import SeccompFilter
-from drkit.service.schedule import daemon
+from drkit.service.schedule import systemd_unit
 
 ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM
 CLONE_NEWUSER = 0x10000000
@@ -18,8 +18,8 @@ CLONE_NEWUSER = 0x10000000
 
 def _unit_filter() -> SeccompFilter:
     """Return the ``SystemCallFilter`` of drkit's unit, with groups as this machine's systemd defines them."""
-    text = daemon.render_unit(
-        "shop", daemon.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
+    text = systemd_unit.render_unit(
+        "shop", systemd_unit.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
     )
     names = set(" ".join(re.findall(r"^SystemCallFilter=(.*)", text, re.MULTILINE)).split())
     while groups := {name for name in names if name.startswith("@")}:

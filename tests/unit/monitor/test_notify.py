@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -87,7 +86,7 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
         exit_code=0 if outcome is JobOutcome.DONE else 10,
         summary="the box does not answer",
     )
-    return replace(default, **overrides)
+    return default.replace(**overrides)
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import os
 import subprocess
 import sys
@@ -13,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -32,32 +30,22 @@ HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 @pytest.fixture
 def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SchedulerHarness:
-    """Return a scheduler environment. APScheduler accepts no clock, so its ``datetime`` is patched."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    environment = SchedulerHarness(tmp_path)
-
-    class FakeDatetime(dt.datetime):
-        @classmethod
-        def now(cls, tz: dt.tzinfo | None = None) -> Any:
-            return environment.clock.now().astimezone(tz)
-
-    monkeypatch.setattr("apscheduler.schedulers.base.datetime", FakeDatetime)
-    monkeypatch.setattr("apscheduler.executors.base.datetime", FakeDatetime)
-    return environment
+    return SchedulerHarness(tmp_path)
 
 
 def _set_time(harness: SchedulerHarness, daemon: Daemon, moment: datetime) -> None:
     """Set the clock and let the scheduler check for due jobs."""
     harness.clock.set(moment)
-    daemon.resync()
+    daemon.start_due_jobs()
 
 
 def _expect_runs(harness: SchedulerHarness, daemon: Daemon, runs: int, name: str = "runs") -> None:
     """Wait for this many runs, and assert that further checks start no more."""
     until(lambda: harness.runs(name) == runs == sum(event.outcome is not None for event in harness.events))
     for _ in range(3):
-        daemon.resync()
-    until(lambda: all(alarm.next_run_time > harness.clock.now() for alarm in daemon._scheduler.get_jobs()))
+        daemon.start_due_jobs()
+    until(lambda: not any(runner.is_due() or runner.busy for runner in daemon._runners))
     assert harness.runs(name) == runs
 
 
@@ -148,7 +136,7 @@ def test_job_due_while_running_runs_once_more_afterwards(harness: SchedulerHarne
         assert not harness.events
         release.touch()
         until(lambda: len(harness.events) == 2)
-        daemon.resync()
+        daemon.start_due_jobs()
     assert [event.due for event in harness.events] == [BEGIN + HOUR, BEGIN + 4 * HOUR]
     assert harness.changes() == ["success", "success"]
 
@@ -218,7 +206,7 @@ def test_vault_outage_reports_one_failure_and_one_recovery(harness: SchedulerHar
         _set_time(harness, daemon, BEGIN + 30 * HOUR)
         until(lambda: len(harness.events) == count + 1)
         _set_time(harness, daemon, BEGIN + 31 * HOUR)
-        daemon.resync()
+        daemon.start_due_jobs()
     changes = harness.changes()
     assert (changes[0], changes[-1], set(changes[1:-1])) == ("failure", "recovery", {"still-failing"})
 
@@ -399,6 +387,6 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
 
 def _served(daemon: Daemon, shared: SchedulerContext) -> datetime | None:
     """Return the last due time that was handled, or None while the job runs."""
-    daemon.resync()
+    daemon.start_due_jobs()
     found = shared.store.get("job")
     return None if found is None or found.running is not None else found.handled_until

@@ -7,11 +7,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from drkit.cli.schedule import job_row
+from drkit.common.values import to_document
 from drkit.service.monitor.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
 from drkit.service.schedule import job_records, job_runner
-from drkit.service.schedule.job_process import MAX_SUMMARY_LENGTH, summarize_run
-from drkit.service.schedule.job_records import FinishedRun, JobRecord, ScheduleView
+from drkit.service.schedule.job_records import FinishedRun, JobRecord
+from drkit.service.schedule.job_summaries import MAX_SUMMARY_LENGTH, summarize_run
 from drkit.service.schedule.jobs import CronSchedule, DueRun, ScheduledJob
+from drkit.service.schedule.schedule_overview import describe_job
 
 NIGHTLY = CronSchedule("0 3 * * *")
 JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))
@@ -253,8 +256,8 @@ def test_show_lists_next_run_and_last_result() -> None:
     initial = job_records.new_record(berlin, MONDAY - DAY)
     failed = job_records.mark_finished(initial, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
     other = ScheduledJob("prune", "prune", NIGHTLY, 60.0, ("prune",), frozenset())
-    view = ScheduleView("shop", "process 7", (job, other), {job.name: failed}, MONDAY + MINUTE)
-    assert view.rows() == [
+    jobs = [describe_job(*pair, MONDAY + MINUTE, scheduler_running=True) for pair in ((job, failed), (other, None))]
+    assert [list(job_row(entry, MONDAY + MINUTE).values()) for entry in jobs] == [
         [
             "backup/cluster",
             "0 3 * * * Europe/Berlin",
@@ -266,15 +269,15 @@ def test_show_lists_next_run_and_last_result() -> None:
         ],
         ["prune", "0 3 * * * UTC", "2026-03-03 03:00", "never", "", "never", ""],
     ]
-    first, second = view.as_json()["jobs"]
+    first, second = map(to_document, jobs)
     assert (first["next"], first["last"]["exit_code"], first["health"]) == ("2026-03-03T02:00:00Z", 12, "failing")
     assert (second["next"], second["last"]) == ("2026-03-03T03:00:00Z", None)
 
 
 def test_show_lists_a_job_as_running_only_if_the_scheduler_is_alive() -> None:
     running = job_records.mark_started(_new_record(), DueRun(MONDAY, 1), MONDAY)
-    with_one = ScheduleView("shop", "process 7", (JOB,), {JOB.name: running}, MONDAY + MINUTE)
-    assert with_one.rows()[0][2] == "running since 2026-03-02 03:00"
-    assert with_one.as_json()["jobs"][0]["running_since"] == "2026-03-02T03:00:00Z"
-    without = ScheduleView("shop", None, (JOB,), {JOB.name: running}, MONDAY + MINUTE)
-    assert without.as_json()["jobs"][0]["running_since"] is None
+    with_one = describe_job(JOB, running, MONDAY + MINUTE, scheduler_running=True)
+    assert job_row(with_one, MONDAY + MINUTE)["NEXT"] == "running since 2026-03-02 03:00"
+    assert to_document(with_one)["running_since"] == "2026-03-02T03:00:00Z"
+    without = describe_job(JOB, running, MONDAY + MINUTE, scheduler_running=False)
+    assert to_document(without)["running_since"] is None

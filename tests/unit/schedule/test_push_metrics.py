@@ -11,8 +11,8 @@ from pydantic import ValidationError
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, SchedulerLocked
 from drkit.service.monitor.job_events import JobChange, JobOutcome
-from drkit.service.schedule import daemon
-from drkit.service.schedule.job_process import MetricsPublisher, metrics_arguments
+from drkit.service.schedule import systemd_unit
+from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments
 from tests.support.schedule.scheduler_harness import PROGRAM, RecordingLog
 from tests.unit.monitor.test_notify import event
 
@@ -33,13 +33,13 @@ def test_metrics_command_follows_the_configuration(tmp_path: Path) -> None:
 def test_systemd_unit_can_write_the_metrics_textfile(tmp_path: Path) -> None:
     (tmp_path / "collector").mkdir()
     config = _config(tmp_path, textfile=str(tmp_path / "collector/drkit.prom"))
-    assert tmp_path / "collector" in daemon.writable_paths(config)
+    assert tmp_path / "collector" in systemd_unit.writable_paths(config)
 
 
 def test_systemd_unit_restarts_after_possibly_transient_errors(tmp_path: Path) -> None:
     """During boot, a secret command may be unable to reach its secret store."""
-    installation = daemon.Installation("drkit", ("drkit", "schedule", "run"), tmp_path, tmp_path)
-    lines = daemon.render_unit("docfast", installation, on_servers=False).splitlines()
+    installation = systemd_unit.Installation("drkit", ("drkit", "schedule", "run"), tmp_path, tmp_path)
+    lines = systemd_unit.render_unit("docfast", installation, on_servers=False).splitlines()
     assert "Restart=on-failure" in lines
     [final] = [line.partition("=")[2].split() for line in lines if line.startswith("RestartPreventExitStatus=")]
     assert not {str(error.exit_code) for error in (ConfigurationError, SchedulerLocked)} & set(final)

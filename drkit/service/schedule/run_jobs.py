@@ -1,0 +1,119 @@
+"""``drkit schedule run`` and ``drkit schedule once``: run all jobs on their schedule, or one job now."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+from drkit.common import process
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import find_config, read_config_text
+from drkit.common.config.model import Config
+from drkit.common.errors import DrkitError, UsageError
+from drkit.common.progress import JsonReporter, Log, LogLevel
+from drkit.service.monitor.job_events import JobListener
+from drkit.service.monitor.notifier import Notifier
+from drkit.service.schedule.archiver_process import supervise_wal_archiver
+from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.job_records import FinishedRun, JobStore
+from drkit.service.schedule.job_runner import JobRunner, SchedulerContext, VaultQueue
+from drkit.service.schedule.jobs import UNSCHEDULED_WARNING, ScheduledJob, find_job, require_jobs
+from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments
+from drkit.vault.site import read_own_config
+
+_RELOAD_SECONDS = 15.0
+
+
+@dataclass(frozen=True)
+class _Schedule:
+    """The jobs of one version of the configuration."""
+
+    file: Path
+    text: str
+    config: Config
+    jobs: tuple[ScheduledJob, ...]
+    daemon: Daemon
+
+
+def run_scheduler(config_file: Path | None, log: Log) -> None:
+    """Run the jobs and the WAL archiver until a signal arrives. A changed configuration is loaded between jobs.
+
+    Raises:
+        ConfigurationError: the first configuration is invalid, or has no jobs.
+        SchedulerLocked: another process runs this cluster's jobs.
+    """
+    current = _load_schedule(config_file, log)
+    try:
+        while True:
+            for name in current.config.unscheduled_vaults:
+                log.emit(LogLevel.WARNING, UNSCHEDULED_WARNING.format(name))
+            archiving = supervise_wal_archiver(current.file, log) if current.config.wal_databases else nullcontext()
+            with current.daemon.running(), archiving:
+                names = [job.name for job in current.jobs]
+                log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")
+                current = _wait_for_change(config_file, current, log)
+            log.emit(LogLevel.INFO, "the configuration has changed: reloading")
+    except KeyboardInterrupt:
+        process.clear_interrupt()
+        log.emit(LogLevel.INFO, "stopped")
+
+
+def run_job_once(config_file: Path | None, name: str, log: Log, *, retry_seconds: float) -> FinishedRun:
+    """Run one job now, with its record, notifications and metrics. Transient errors are retried.
+
+    Raises:
+        UsageError: no such job is scheduled.
+    """
+    config, file = read_own_config(config_file)
+    job = find_job(config, file.resolve(), name)
+    if job is None:
+        raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
+    runner = JobRunner(job, _create_context(config, file.resolve(), log))
+    with ThreadPoolExecutor(1) as pool:  # a signal interrupts only the main thread
+        future = pool.submit(runner.run_now, retry_seconds)
+        try:
+            return future.result()
+        except KeyboardInterrupt:
+            process.clear_interrupt()
+            runner.stop()
+            return future.result()
+
+
+def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
+    file = find_config(config_file).resolve()
+    text = read_config_text(file)
+    config, _ = read_own_config(file)
+    jobs = require_jobs(config, file)
+    return _Schedule(file, text, config, jobs, Daemon(jobs, _create_context(config, file, log)))
+
+
+def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> _Schedule:
+    """Wait until the configuration has changed, is valid, and no job is running."""
+    last_error = ""
+    while True:
+        process.pause(_RELOAD_SECONDS)
+        try:
+            if read_config_text(find_config(config_file)) == current.text:
+                last_error = ""
+            elif not current.daemon.busy:
+                return _load_schedule(config_file, log)
+        except DrkitError as error:
+            if error.message != last_error:
+                last_error = error.message
+                message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
+                log.emit(LogLevel.ERROR, message)
+
+
+def _create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
+    cluster, clock, stopping = config.cluster.name, SystemClock(), threading.Event()
+    notifier = Notifier(config, clock, JsonReporter(log))
+    listeners: list[JobListener] = [notifier]
+    if arguments := metrics_arguments(config, file):
+        listeners.append(MetricsPublisher((*process.DRKIT_ARGV, *arguments), stopping, log))
+    store = JobStore(cluster, log)
+    return SchedulerContext(
+        cluster, store, VaultQueue(), clock, log, stopping, listeners, start_listeners=(notifier.started,)
+    )
