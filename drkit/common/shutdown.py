@@ -79,10 +79,11 @@ def _interrupt(*_: object) -> None:
 
 
 def _watch(signals: int) -> None:
-    while os.read(signals, 1)[0] not in _SIGNALS:
+    while (number := os.read(signals, 1)[0]) not in _SIGNALS:
         pass
     limit = time.monotonic() + _MAX_REVERT_SECONDS
     try:
+        _wake_main_thread(number)
         _wait(_CLEANUP_SECONDS, limit)
         _overdue.set()
         threading.Thread(target=_stop_all, daemon=True).start()
@@ -97,6 +98,13 @@ def _watch(signals: int) -> None:
             printing.join(_REPORT_SECONDS)
     finally:
         os._exit(Interrupted.exit_code)
+
+
+def _wake_main_thread(number: int) -> None:
+    """Repeat a signal that was not handled. If another thread received it, the main thread's system call continues."""
+    time.sleep(_POLL_SECONDS)
+    if signal.getsignal(number) is _interrupt and (main := threading.main_thread().ident):
+        signal.pthread_kill(main, number)
 
 
 def _wait(seconds: float, revert_limit: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import signal
@@ -9,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -37,6 +39,10 @@ def thread(**_):
         future = pool.submit(threading.Event().wait)
         ready()
         future.result()
+
+def sleep(**_):
+    ready()
+    threading.Event().wait()
 
 def revert(**_):
     with shutdown.reverting():
@@ -171,3 +177,13 @@ def test_another_signal_does_not_interrupt_a_revert(site: Site) -> None:
         wait_for_message(child, "ready")
         child.send_signal(signal.SIGHUP)
         assert child.communicate("reverted\n", timeout=10)[1].startswith("reverted\n")
+
+
+def test_signal_to_another_thread_interrupts_the_main_thread(site: Site) -> None:
+    """Any thread can receive a signal for the process: signal(7)."""
+    child = start_command(site, "sleep")
+    tasks = Path(f"/proc/{child.pid}/task")
+    until(lambda: ") S " in (tasks / f"{child.pid}/stat").read_text())
+    thread = next(int(task.name) for task in tasks.iterdir() if task.name != str(child.pid))
+    assert ctypes.CDLL(None).tgkill(child.pid, thread, signal.SIGTERM) == 0
+    assert finish(child, 20).json()["error"]["message"] == "interrupted"

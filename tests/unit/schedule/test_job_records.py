@@ -162,7 +162,7 @@ def test_event_reports_previous_and_current_health(
     event = job_runner.finished_event("shop", JOB, before, result, job_records.mark_finished(before, JOB, result))
     assert (event.change, event.health_before, event.health_after) == (change, previous, now)
     assert event.needs_attention is (change in {JobChange.FAILURE, JobChange.STILL_FAILING})
-    assert json.loads(json.dumps(event.as_json()))["due"] == "2026-03-02T03:00:00Z"
+    assert json.loads(json.dumps(to_document(event)))["due"] == "2026-03-02T03:00:00Z"
 
 
 def test_missed_runs_are_reported_in_one_event() -> None:
@@ -256,7 +256,10 @@ def test_show_lists_next_run_and_last_result() -> None:
     initial = job_records.new_record(berlin, MONDAY - DAY)
     failed = job_records.mark_finished(initial, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
     other = ScheduledJob("prune", "prune", NIGHTLY, 60.0, ("prune",), frozenset())
-    jobs = [describe_job(*pair, MONDAY + MINUTE, scheduler_running=True) for pair in ((job, failed), (other, None))]
+    jobs = [
+        describe_job(entry, record, MONDAY + MINUTE, scheduler_running=True)
+        for entry, record in ((job, failed), (other, None))
+    ]
     assert [list(job_row(entry, MONDAY + MINUTE).values()) for entry in jobs] == [
         [
             "backup/cluster",
