@@ -14,10 +14,6 @@ from drkit.common.errors import UsageError
 _TO_HELP = "Configuration file to write."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
-_STORAGE_BOX_HELP = (
-    "Order this Storage Box (BX11, costs money) unless it exists; add a sub-account, keys and passphrases."
-    " Needs a Read & Write token in $STORAGE_BOX_TOKEN."
-)
 
 
 def add_to(app: typer.Typer) -> None:
@@ -38,7 +34,6 @@ def init(
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
-    storage_box: Annotated[str, typer.Option(metavar="NAME", help=_STORAGE_BOX_HELP)] = "",
     make_passphrase: Annotated[bool, typer.Option("--make-passphrase", help="Create passphrases and keys.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
@@ -50,9 +45,9 @@ def init(
     Looks for nodes, databases, health URLs and the Hetzner project, and writes a commented drkit.yaml. On a terminal,
     asks for what is missing and offers the first backup.
     """
+    from drkit.cli.init_dialog import InitRequest, run_init
     from drkit.common.config.model import config_schema
     from drkit.setup.discover import InitOptions, SshLogin
-    from drkit.setup.wizard import InitRequest, run_init
 
     if schema:
         show_json(config_schema())
@@ -63,7 +58,6 @@ def init(
         to=to,
         options=InitOptions(name, kubeconfig, login, vault),
         database=database,
-        storage_box=storage_box,
         make_passphrase=make_passphrase,
         force=force,
         as_json=as_json,

@@ -146,8 +146,6 @@ class SimulatedProject:
         self.snapshots: dict[int, dict[int, Document]] = defaultdict(dict)
         """The snapshots of each Storage Box."""
         self.subaccounts: dict[int, dict[int, Document]] = defaultdict(dict)
-        self.passwords: dict[str, str] = {}
-        """The password of each sub-account, by user name."""
         self.actions: dict[int, SimulatedAction] = {}
         self.reserved_addresses: dict[int, ReservedAddresses] = {}
         """The addresses of each load balancer, including unused ones."""

@@ -105,9 +105,6 @@ def _handle_write(project: SimulatedProject, box: Document, method: str, parts: 
             return _create_snapshot(project, box, body)
         case ("POST", "subaccounts"):
             return _create_subaccount(project, box, body)
-        case ("POST", "subaccounts", item_id, "actions", "reset_subaccount_password" as command):
-            password = {_items(project, box, "subaccounts")[int(item_id)]["username"]: _check_password(body)}
-            return _start_action(project, box, command, lambda: project.passwords.update(password))
         case ("DELETE", "snapshots" | "subaccounts" as kind, item_id) if int(item_id) in _items(project, box, kind):
             return _start_action(
                 project, box, f"delete_{kind[:-1]}", lambda: _items(project, box, kind).pop(int(item_id))
@@ -151,9 +148,8 @@ def _create_snapshot(project: SimulatedProject, box: Document, body: Document) -
 def _create_subaccount(project: SimulatedProject, box: Document, body: Document) -> Document:
     if not re.fullmatch(r"(?!/)[a-zA-Z0-9./_-]+", body["home_directory"]):
         raise invalid_input("home_directory", "must be a relative path")
-    prefix = f"{box['username']}-sub"
-    user = f"{prefix}{sum(name.startswith(prefix) for name in project.passwords) + 1}"
-    password = _check_password(body)
+    user = f"{box['username']}-sub{len(_items(project, box, 'subaccounts')) + 1}"
+    _check_password(body)
     fields = {
         "name": body.get("name", user),
         "username": user,
@@ -161,9 +157,7 @@ def _create_subaccount(project: SimulatedProject, box: Document, body: Document)
         "home_directory": body["home_directory"],
         "access_settings": {**_ACCESS, "readonly": False, **body.get("access_settings", {})},
     }
-    created = _add_item(project, box, "subaccount", body, fields)
-    project.passwords[user] = password
-    return created
+    return _add_item(project, box, "subaccount", body, fields)
 
 
 def _add_item(project: SimulatedProject, box: Document, kind: str, body: Document, fields: Document) -> Document:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
@@ -21,7 +22,6 @@ from drkit.service.cronjobs.cronjob_objects import egress_rules
 from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from drkit.setup.checks import hetzner_checks
 from drkit.setup.checks.runner import run_check
-from drkit.setup.create_storage_box import create_account
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import signing
 from drkit_lab.hetzner_api.error_responses import FailedAction
@@ -114,12 +114,16 @@ def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str
 
 
 def test_storage_box_check(api: HetznerStandIn) -> None:
-    """A Storage Box from ``init`` passes; each weakness is named. The cluster's token is enough in the same project."""
-    url = create_account(storage_box.connect(api.token), "backups", "k3s", "nbg1").url
+    """A protected Storage Box passes; each weakness is named. The cluster's token is enough in the same project."""
+    raw = add_storage_box(api.project, username="u2")
+    raw.update(snapshot_plan={"max_snapshots": 10, "hour": 2, "minute": 0}, protection={"delete": True})
+    access = StorageBoxSubaccountAccessSettings(ssh_enabled=True, reachable_externally=True)
+    box = storage_box.connect(api.token).client.storage_boxes.get_by_id(raw["id"])
+    box.create_subaccount(home_directory="k3s", password="A-password-0f-the-test", access_settings=access)
+    url = "ssh://u2-sub1@u2-sub1.your-storagebox.de:23/./drkit"
     assert run_check(hetzner_checks.storage_box_checks(config(url, {}))[0]).status == "skipped"
     check = hetzner_checks.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
     assert run_check(check).status == "ok"
-    raw = find_resource(api, "storage_boxes", "backups")
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
     account["access_settings"].update(ssh_enabled=False, reachable_externally=False)

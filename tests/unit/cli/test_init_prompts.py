@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cli.init_dialog import InitRequest, run_init
 from drkit.setup.discover import InitOptions
-from drkit.setup.wizard import InitRequest, run_init
 
 
 def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
@@ -25,7 +25,6 @@ def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
             to=config,
             options=options,
             database="",
-            storage_box="",
             make_passphrase=False,
             force=False,
             as_json=False,

@@ -1,39 +1,33 @@
-"""The steps of ``drkit init``: discover, ask, create credentials, write the configuration, take the first backup."""
+"""The dialog of ``drkit init``: show what was found, ask for the rest, and offer the first backup."""
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import sys
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psycopg
 import typer
 from psycopg.conninfo import make_conninfo
-from pydantic import ValidationError
 
 from drkit.cli.backup import back_up
 from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
 from drkit.cli.verify import verify
 from drkit.cluster.k3s import KUBECONFIG
-from drkit.common import state
-from drkit.common.config.model import config_schema
-from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
 from drkit.common.config.setup_names import find_name_owner
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import printable
-from drkit.providers.hetzner.storage_box import connect
-from drkit.setup import config_file, create_storage_box
+from drkit.setup import config_file
 from drkit.setup.discover import (
     AUTHORIZED_KEYS_FILE,
-    PLACEHOLDER_VAULT_URL,
     DiscoveredCluster,
     InitOptions,
     discover_cluster,
 )
+from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
 from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.vault.borg import require_creatable
 from drkit.vault.site import read_own_config
@@ -50,7 +44,6 @@ class InitRequest:
     to: Path
     options: InitOptions
     database: str
-    storage_box: str
     make_passphrase: bool
     force: bool
     as_json: bool
@@ -65,8 +58,7 @@ def run_init(request: InitRequest) -> None:
     """Write the configuration and its credentials, and offer the first backup on a terminal."""
     if not request.force and request.to.exists():
         raise config_file.file_exists_error(request.to)
-    options = replace(request.options, vault=_vault_location(request.options.vault))
-    token = _storage_box_token(options.vault) if request.storage_box else ""
+    options = replace(request.options, vault=parse_vault_location(request.options.vault))
     if request.database:
         discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
     else:
@@ -77,19 +69,14 @@ def run_init(request: InitRequest) -> None:
     if not request.as_json:
         _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
     discovery = _choose_name_and_vault(request, discovery)
-    try:
-        discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
-        state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
-    except OSError as error:
-        raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
-    # Last, so that a failed run can be repeated without --force.
-    config_file.write_config(request.to, config_file.render_config(discovery), force=request.force)
+    make_credentials = request.make_passphrase or request.interactive or bool(discovery.database)
+    result = write_setup(
+        SetupRequest(to=request.to, found=discovery, dsn=dsn, make_credentials=make_credentials, force=request.force)
+    )
     if request.as_json:
-        created = [str(path) for path, is_new in credentials.items() if is_new]
-        document = json.loads(json.dumps(asdict(discovery), default=str))
-        show_json({"written": str(request.to), "created": created, "found": document})
+        show_json(result)
     else:
-        _finish(request, discovery, credentials)
+        _finish(request, result)
 
 
 def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
@@ -164,11 +151,11 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
         return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
     if not discovery.name:
         name = _ask_for_name(name, request.to)
-    while not (vault or request.storage_box):
+    while not vault:
         print_line("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
         answer = typer.prompt("Store them in", default=directory)
         try:
-            location = _vault_location(answer.strip())
+            location = parse_vault_location(answer.strip())
             require_creatable(location)
         except (UsageError, PreflightFailed) as error:
             print_notice(f"{error.message}\n{error.hint}".strip())
@@ -189,49 +176,9 @@ def _ask_for_name(default: str, config: Path) -> str:
         name = typer.prompt("Another name").strip()
 
 
-def _vault_location(text: str) -> str:
-    """Validate the vaults' parent location, and make a directory absolute."""
-    if not text:
-        return ""
-    if "://" not in text and ":" in text.partition("/")[0]:  # USER@HOST:DIR would become a local directory
-        raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
-    try:
-        vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
-    except ValidationError as error:
-        # The cause quotes the address, which may contain a password.
-        raise UsageError(f"--vault: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
-    return text if vault.is_remote else str(Path(text).expanduser().absolute())
-
-
-def _create_credentials(
-    request: InitRequest, discovery: DiscoveredCluster, *, dsn: str, token: str
-) -> tuple[DiscoveredCluster, dict[Path, bool]]:
-    """Return the setup with its final vault location, and each credential file with whether it is new."""
-    directory, files = request.to.parent, {}
-    vaults = (DATABASES,) if discovery.database else SOURCE_GROUPS
-    if dsn:
-        path = directory / config_file.dsn_file(discovery.database)
-        if path.exists() and path.read_text(encoding="utf-8").strip() != dsn and not request.force:
-            raise config_file.file_exists_error(path)
-        state.write_durably(path, f"{dsn}\n")
-        files[path] = True
-    if request.storage_box:
-        with reporter() as progress:
-            api = connect(token, progress, timeout=600)
-            location = discovery.project.location if discovery.project else ""
-            account = create_storage_box.create_account(api, request.storage_box, discovery.name, location)
-            files |= config_file.make_credentials(directory, account.url, vaults)
-            create_storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
-            progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
-        del files[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
-        return replace(discovery, vault=account.url), files
-    if request.make_passphrase or request.interactive or discovery.database:
-        files |= config_file.make_credentials(directory, discovery.vault or PLACEHOLDER_VAULT_URL, vaults)
-    return discovery, files
-
-
-def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dict[Path, bool]) -> None:
-    print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
+def _finish(request: InitRequest, result: SetupResult) -> None:
+    discovery, credentials = result.found, [*result.created, *result.existing]
+    print_lines(f"{'created' if path in result.created else 'kept'}: {path}" for path in credentials)
     print_lines([f"written: {request.to}"])
     if credentials:
         print_line("copy each *.passphrase file to a safe place: no backup opens without it")
@@ -247,17 +194,6 @@ def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dic
         verify(deep=True, config_file=request.to)
     else:
         print_line("next: drkit backup")
-
-
-def _storage_box_token(vault: str) -> str:
-    if vault:
-        raise UsageError("--storage-box and --vault both set the location of the vaults", "use one of them")
-    if not (token := os.environ.get("STORAGE_BOX_TOKEN", "").strip()):
-        raise UsageError(
-            "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
-            "create it in a Hetzner project for backups only: every write token of a project can delete them",
-        )
-    return register_secret(token)
 
 
 def _print_discovery(discovery: DiscoveredCluster) -> None:
