@@ -21,10 +21,10 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.setup.checks.runner import CheckResult
+    from drkit.common.findings import Finding
 
 
-_STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "failed": "FAILED", "skipped": "skipped"}
+_STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "error": "FAILED", "skipped": "skipped"}
 _INDENT = 9
 
 
@@ -64,26 +64,24 @@ def check(
         else:
             print("\n".join(f"pinned {line}" for line in accepted))
         return
-    results = run_target_checks(config) if targets else run_all_checks(config, file)
+    report = run_target_checks(config) if targets else run_all_checks(config, file)
     if as_json:
-        show_json({"ok": all(result.ok for result in results), "checks": [result.as_json() for result in results]})
+        show_json(report)
     else:
-        _print_results(results, brief=not (targets or is_verbose()))
-    failed = [result for result in results if not result.ok]
-    if failed:
-        raise typer.Exit(failed[0].exit_code)
+        _print_results(report.checks, brief=not (targets or is_verbose()))
+    raise typer.Exit(report.exit_code)
 
 
-def _print_results(results: list[CheckResult], *, brief: bool) -> None:
-    passed = [result for result in results if brief and result.status == "ok" and not result.hint]
+def _print_results(results: list[Finding], *, brief: bool) -> None:
+    passed = [result for result in results if brief and result.severity == "ok" and not result.hint]
     if passed:
         print_line(f"{'ok':<{_INDENT}}{len(passed)} of {len(results)} checks; --verbose lists them")
     for result in results:
         if result not in passed:
-            print_line(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
+            print_line(f"{_STATUS_LABELS[result.severity]:<{_INDENT}}{printable(result.subject)}")
             print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
                 print_lines([indent_lines(f"hint: {mask(result.hint)}", _INDENT)])
     if brief:
-        failed = sum(not result.ok for result in results)
+        failed = sum(result.is_failure for result in results)
         print_line(f"checks that failed: {failed}" if failed else "no check failed")

@@ -163,27 +163,19 @@ def _error_exit(*, as_json: bool) -> Iterator[None]:
         if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
             message = f"this machine's disk is full: {error}"
             _fail(PreflightFailed(message, "free disk space; see df -h"), as_json=as_json)
+        from drkit.common.progress import unexpected_error
+
         _fail(unexpected_error(error), as_json=as_json)
 
 
-def unexpected_error(error: Exception) -> DrkitError:
-    """Return the error to report for a bug, and keep its traceback for the support bundle."""
-    from drkit.common import progress
-
-    for frame in traceback.format_tb(error.__traceback__):
-        progress.buffer_message(frame.rstrip())
-    hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
-    return DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint)
-
-
-def print_debug_traceback() -> None:
+def _print_debug_traceback() -> None:
     """With ``--debug``, print the exception that is being handled."""
     if os.environ.get(DEBUG_VARIABLE) == "1":
         _print_error(mask_credentials(traceback.format_exc().rstrip()))
 
 
 def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
-    print_debug_traceback()
+    _print_debug_traceback()
     _report_error(error, as_json=as_json)
     raise typer.Exit(error.exit_code)
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import StrEnum
+from typing import Self
 
+from pydantic import Field
+
+from drkit.common.errors import DrkitError
 from drkit.common.values import Value
 
 
@@ -37,6 +41,12 @@ class Finding(Value):
     """Such as ``database/shop`` or ``Deployment kube-system/coredns``."""
     message: str
     hint: str = ""
+    exit_code: int = Field(default=0, exclude_if=lambda code: not code)
+    """The exit code of the error behind a failure."""
+
+    @classmethod
+    def from_error(cls, error: DrkitError, subject: str = "") -> Self:
+        return cls(subject=subject, message=error.message, hint=error.hint, exit_code=error.exit_code)
 
     @property
     def is_failure(self) -> bool:

@@ -16,6 +16,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -27,6 +28,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 from drkit.common import state
 from drkit.common.clock import Clock, SystemClock, format_timestamp_ms
 from drkit.common.config_option import add_config_option
+from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_json, printable_lines, wrap_text
 
@@ -409,3 +411,11 @@ def save_log(heading: str) -> None:
         state.write_durably(state.state_dir() / "logs" / name, text)
         for old in saved_logs()[:-SAVED_LOGS]:
             old.unlink()
+
+
+def unexpected_error(error: Exception) -> DrkitError:
+    """Return the error to report for a bug, and keep its traceback for the support bundle."""
+    for frame in traceback.format_tb(error.__traceback__):
+        buffer_message(frame.rstrip())
+    hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
+    return DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint)

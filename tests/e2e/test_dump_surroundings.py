@@ -11,8 +11,8 @@ import pytest
 
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
+from drkit.common.findings import Finding
 from drkit.setup.checks import service_checks
-from drkit.setup.checks.runner import CheckNote
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -265,8 +265,8 @@ def test_check_warns_of_missing_client_programs(
         note = check.action()
     finally:
         programs._find_installed.cache_clear()
-    assert isinstance(note, CheckNote)
-    assert note.warning
+    assert isinstance(note, Finding)
+    assert note.severity == "warning"
     assert f"postgresql-client-{postgres.major}" in note.hint
 
 
@@ -275,9 +275,9 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
 ) -> None:
     site.write({"shop": database()})
     config = load_config(site.config)
-    assert not service_checks.with_scratch_warning(config, "", [postgres.major]).warning
+    assert service_checks.with_scratch_warning(config, "", [postgres.major]).severity == "ok"
     note = service_checks.with_scratch_warning(config, "", [postgres.major, 99])
-    assert note.warning
+    assert note.severity == "warning"
     assert "postgresql-99" in note.hint
     assert "docker pull postgres:99" in note.hint
 

@@ -184,8 +184,8 @@ def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small_data
 
     def escrow() -> tuple[bool, str]:
         checks = owner.site.run("check", "--json").json()["checks"]
-        entry = next(check for check in checks if check["name"] == "escrow")
-        return entry["warning"], entry["message"]
+        entry = next(check for check in checks if check["subject"] == "escrow")
+        return entry["severity"] == "warning", entry["message"]
 
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -382,7 +382,7 @@ def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: 
     subprocess.run(init, env=env, check=True, capture_output=True)
     kill_rotation_at(owner.site, "passphrase", 2)
     owner.site.run("keys", "rotate", "passphrase", "cluster")
-    messages = {check["name"]: check["message"] for check in owner.site.run("check", "--json").json()["checks"]}
+    messages = {check["subject"]: check["message"] for check in owner.site.run("check", "--json").json()["checks"]}
     assert all("opened with the passphrase" in messages[f"vault {name}"] for name in ("cluster", "databases"))
     assert (owner.site.path / "passphrase").read_text().strip() != PASSPHRASE
 

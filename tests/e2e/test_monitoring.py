@@ -101,8 +101,8 @@ def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small_dat
     assert warning["level"] == "warning"
     assert "http://127.0.0.1:1 did not accept" in warning["message"]
     assert "drkit_build_info" in (site.path / "drkit.prom").read_text()
-    checks = {check["name"]: check for check in site.run("check", "--json").json()["checks"]}
-    assert {name: check["status"] for name, check in checks.items() if name.startswith("metrics")} == {
+    checks = {check["subject"]: check for check in site.run("check", "--json").json()["checks"]}
+    assert {name: check["severity"] for name, check in checks.items() if name.startswith("metrics")} == {
         "metrics.push": "warning",
         "metrics.textfile": "ok",
     }
@@ -118,8 +118,8 @@ def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, smal
     expected = {"part": "databases-postgres"}, {"part": "prune-drkit"}, {"vault": "databases"}
     assert groups.keys() == {frozenset(common | set(labels.items())) for labels in expected}
     assert "drkit_source_copies" in groups[frozenset(common | {("vault", "databases")})]
-    checks = {check["name"]: check for check in site.run("check", "--json").json()["checks"]}
-    assert checks["metrics.push"]["status"] == "ok"
+    checks = {check["subject"]: check for check in site.run("check", "--json").json()["checks"]}
+    assert checks["metrics.push"]["severity"] == "ok"
     assert len(query_api(f"{gateway}/api/v1/metrics")) == len(groups)
 
 

@@ -77,7 +77,7 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     assert "database/shop: recoverable to any second from" in site.run("points").out
     assert 'drkit_wal_healthy{cluster="shop",source="database/shop"} 1' in site.run("metrics").out
     assert "compared 1 of 1 tables of shop" in site.run("verify", "--deep").err
-    checks = {check["name"]: check["ok"] for check in site.run("check", "--json").json()["checks"]}
+    checks = {check["subject"]: check["severity"] != "error" for check in site.run("check", "--json").json()["checks"]}
     assert checks["vault wal"]
     assert checks["continuous archiving of shop"]
     site.run("prune")

@@ -110,11 +110,11 @@ def test_exposed_files_are_reported_with_a_working_fix(site: Site, small_databas
     site.path.chmod(0o777)
     assert PASSPHRASE in attack('cat "$@"', *secret_files)
     result = run_check(site.path)["file permissions"]
-    assert result["status"] == "warning"
+    assert result["severity"] == "warning"
     subprocess.run(["sh", "-c", result["hint"]], check=True, timeout=60)
     assert attack('cat "$@"', *secret_files) == ""
     assert attack('find "$@" -maxdepth 0 -writable', site.config, site.path) == ""
-    assert run_check(site.path)["file permissions"]["status"] == "ok"
+    assert run_check(site.path)["file permissions"]["severity"] == "ok"
 
 
 @pytest.mark.parametrize("plant", ["cp", "ln -s"])

@@ -20,11 +20,12 @@ from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
+from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.cluster_checks import ApiPermission
-from drkit.setup.checks.runner import CheckResult, run_check
+from drkit.setup.checks.runner import run_check
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_claims
@@ -151,7 +152,7 @@ def test_no_cluster_role_allows_exec(file: str) -> None:
         assert not covers(granted, ApiPermission(verb, "", "pods/exec", "kube-system"))
 
 
-def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str, CheckResult]:
+def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str, Finding]:
     """Check an account with the documented rights for the namespace ``databases``, and with ``extra``."""
     namespaces = resource("namespaces", "Namespace", namespaced=False)
     with memory_api() as api:
@@ -171,7 +172,7 @@ def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str
 def test_documented_rights_are_sufficient_and_not_excessive() -> None:
     """A Role in each database namespace passes, and a missing one is reported with the command that adds it."""
     results = check_rights()
-    assert results["permissions to read databases"].status == results["excess permissions"].status == "ok"
+    assert results["permissions to read databases"].severity == results["excess permissions"].severity == "ok"
     assert "kubectl apply -n postgres" in check_rights(databases="web")["permissions to read databases"].hint
 
 
@@ -192,7 +193,7 @@ def test_documented_rights_are_sufficient_and_not_excessive() -> None:
 def test_excess_rights_are_reported(extra: ApiPermission) -> None:
     """The check names each dangerous right that the configuration does not need."""
     result = check_rights(extra)["excess permissions"]
-    assert result.status == "warning"
+    assert result.severity == "warning"
     assert ("cluster administrator" if extra.verb == "*" else str(extra)) in result.message
 
 

@@ -60,7 +60,7 @@ def test_append_only_key_with_sftp_access_fails_the_check(
     begin, end = re.findall(r"'(----.*?----)'", result["hint"])
     keys.write_text(re.sub(f"(?s){begin}.*{end}", "", keys.read_text()))
 
-    assert run_check(site.path)[KEY_CHECK]["status"] == "ok"
+    assert run_check(site.path)[KEY_CHECK]["severity"] == "ok"
     sftp(account.key, account.sftp_port, "rm second")
     sftp(account.key, account.port, "rm second")
     ssh(account.key, account.port, "rm second")
@@ -73,7 +73,7 @@ def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: LoopbackS
     configure(site, account, small_database)
     SFTP_PORTS[account.port] = free_port()
     result = run_check(site.path)[KEY_CHECK]
-    assert result["status"] == "warning"
+    assert result["severity"] == "warning"
     assert "cannot test" in result["message"]
 
 
@@ -81,12 +81,12 @@ def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageB
     """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key warns."""
     public = install_key(account)
     configure(site, account, small_database)
-    assert run_check(site.path)[KEY_CHECK]["status"] == "warning"
+    assert run_check(site.path)[KEY_CHECK]["severity"] == "warning"
     configure(site, account, small_database, f", prune_key: {account.full_key}")
     assert "is not append-only" in run_check(site.path, expect=16)[KEY_CHECK]["message"]
     account.authorized_keys.write_text(APPEND_ONLY + public + account.full_key.with_suffix(".pub").read_text())
     result = run_check(site.path)[KEY_CHECK]
-    assert result["status"] == "warning"
+    assert result["severity"] == "warning"
     assert "prune_key is on the same machine" in result["message"]
 
 
@@ -105,7 +105,7 @@ def test_copied_credentials_are_reported_as_shared(
     }
     site.config.write_text(yaml.safe_dump(config))
     result = run_check(site.path)["shared credentials"]
-    assert result["status"] == "warning"
+    assert result["severity"] == "warning"
     assert result["message"].splitlines() == [
         "vaults cluster and databases share the same passphrase",
         "vaults cluster and databases share the same SSH key",
@@ -124,7 +124,7 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     shutil.copy(account.known_hosts, site.path / "known_hosts")
     results = run_check(site.path)
     for name in ("shared credentials", "file permissions", "SSH key of vault cluster", KEY_CHECK):
-        assert results[name]["status"] == "ok", results[name]
+        assert results[name]["severity"] == "ok", results[name]
     site.environment["BORG_RSH"] = shlex.join(client("ssh", site.path / "databases.ssh-key", account.port))
     site.borg("init", "--encryption=none", "--make-parent-dirs", f"{url}/databases")
     assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err

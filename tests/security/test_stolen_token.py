@@ -11,8 +11,9 @@ import hcloud
 import pytest
 
 from drkit.common.config.model import Config
+from drkit.common.findings import Finding
 from drkit.setup.checks import hetzner_checks
-from drkit.setup.checks.runner import CheckResult, run_check
+from drkit.setup.checks.runner import run_check
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
 
@@ -33,7 +34,7 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[HetznerStandIn]:
         yield running
 
 
-def check_token(section: str) -> CheckResult:
+def check_token(section: str) -> Finding:
     """Run the token check for a vault in a sub-account of u1."""
     vault = {"url": "ssh://u1-sub1@127.0.0.1:23/./k3s", "passphrase": {"env": "UNUSED"}}
     document: dict[str, Any] = {"vaults": {"cluster": vault}, section: SECTIONS[section]}
@@ -56,7 +57,7 @@ def test_token_that_can_delete_the_storage_box_is_reported(api: HetznerStandIn, 
     box = add_storage_box(api.project, username="u1", protection={"delete": protected})
     before = copy.deepcopy(box), list(api.project.actions)
     result = check_token(section)
-    assert result.status == "warning"
+    assert result.severity == "warning"
     assert "can delete Storage Box backups" in result.message
     assert (box, list(api.project.actions)) == before
     delete_storage_boxes(api, api.token)
@@ -67,7 +68,7 @@ def test_read_only_token_is_harmless(api: HetznerStandIn, monkeypatch: pytest.Mo
     """The token that backups need deletes nothing."""
     add_storage_box(api.project, username="u1")
     monkeypatch.setenv("STOLEN", api.read_only_token)
-    assert check_token("cluster").status == "ok"
+    assert check_token("cluster").severity == "ok"
     delete_storage_boxes(api, api.read_only_token)
     assert api.project.resources["storage_boxes"]
 
@@ -75,4 +76,4 @@ def test_read_only_token_is_harmless(api: HetznerStandIn, monkeypatch: pytest.Mo
 def test_storage_box_in_another_project_is_not_reported(api: HetznerStandIn) -> None:
     """Only Storage Boxes that hold a vault count."""
     add_storage_box(api.project, username="u12")
-    assert check_token("drills").status == "ok"
+    assert check_token("drills").severity == "ok"

@@ -9,6 +9,7 @@ from typing import Any
 
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common.errors import EXIT_CODES
+from drkit.common.findings import Severity
 from drkit.common.text_format import printable
 from drkit.drill.verdict import PASSED, outcome_label
 from drkit.service.monitor import job_events
@@ -113,8 +114,8 @@ def _summarize_reap(document: Mapping[str, Any]) -> str:
 
 
 def _summarize_check(document: Mapping[str, Any]) -> str:
-    checks = sorted(document["checks"], key=lambda check: check["ok"])
-    return "; ".join(f"{check['name']}: {check['message']}" for check in checks)
+    checks = sorted(document["checks"], key=lambda check: check["severity"] != Severity.ERROR)
+    return "; ".join(f"{check['subject']}: {check['message']}" for check in checks)
 
 
 def _summarize_drills(document: Mapping[str, Any]) -> str:

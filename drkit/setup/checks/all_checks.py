@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 from drkit.backup.escrow.export_bundle import compare_escrow
 from drkit.common import host_keys, process
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
+from drkit.common.findings import Finding, Severity
+from drkit.common.values import Value
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
-from drkit.setup.checks.runner import CheckResult, CheckRunner, CheckSpec
+from drkit.setup.checks.runner import CheckRunner, CheckSpec, passed, skipped, warning
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.ssh_multiplexer import SshConnections
@@ -21,7 +23,23 @@ from drkit.vault.ssh_multiplexer import SshConnections
 _SELF_TEST_SECONDS = 60.0
 
 
-def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult]:
+class CheckReport(Value):
+    """One finding for each check. ``ok`` is false if a check failed."""
+
+    ok: bool
+    checks: list[Finding]
+
+    @classmethod
+    def of(cls, checks: list[Finding]) -> Self:
+        return cls(ok=not any(check.is_failure for check in checks), checks=checks)
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of the first failed check, or 0."""
+        return next((check.exit_code for check in self.checks if check.is_failure), 0)
+
+
+def run_all_checks(config: Config, file: Path) -> CheckReport:
     """Run all checks and return the results in the order in which a backup depends on them."""
     check_runner, connections = CheckRunner(), SshConnections()
     basic_checks = [
@@ -54,41 +72,38 @@ def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult
     results += [check.wait() for check in security]
     # After the other checks of the vaults, because it reads the topology from them.
     results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]
-    return results if file is None else [*results, _check_escrow(config, read_config_text(file))]
+    escrow = _check_escrow(config, read_config_text(file)).replace(subject="escrow")
+    return CheckReport.of([*results, escrow])
 
 
-def run_target_checks(config: Config) -> list[CheckResult]:
+def run_target_checks(config: Config) -> CheckReport:
     """Check that the targets' servers can be ordered. Warnings are failures, so that the scheduler reports them."""
     results = [check.wait() for check in CheckRunner().start(hetzner_checks.availability_checks(config))]
-    return [
-        replace(result, ok=False, exit_code=PreflightFailed.exit_code) if result.warning else result
-        for result in results
-    ]
+    failure = {"severity": Severity.ERROR, "exit_code": PreflightFailed.exit_code}
+    return CheckReport.of(
+        [result.replace(**failure) if result.severity is Severity.WARNING else result for result in results]
+    )
 
 
-def _check_escrow(config: Config, text: str) -> CheckResult:
+def _check_escrow(config: Config, text: str) -> Finding:
     """Check the key escrow. Errors become warnings, because another check reports the same cause."""
     try:
         status = compare_escrow(config, text)
     except DrkitError as error:
-        return CheckResult(
-            "escrow", ok=True, message=f"cannot be checked: {error.message}", hint=error.hint, warning=True
-        )
-    return CheckResult("escrow", ok=True, message=status.message, hint=status.hint, warning=not status.ok)
+        return warning(f"cannot be checked: {error.message}", error.hint)
+    return passed(status.message, status.hint) if status.ok else warning(status.message, status.hint)
 
 
-def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[CheckResult]]:
+def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:
     """Return the cluster checks, or a result that explains why there are none."""
     if config.cluster.kubeconfig is None and not config.cluster.servers:
         message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
-        if config.databases:
-            return [], [CheckResult("cluster", ok=True, message=message, skipped=True)]
-        return [], [CheckResult("cluster", ok=True, message=message, hint="add cluster: {kubeconfig: …}", warning=True)]
-
+        finding = skipped(message) if config.databases else warning(message, "add cluster: {kubeconfig: …}")
+        return [], [finding.replace(subject="cluster")]
     try:
         return cluster_checks.cluster_access_checks(config), []
     except DrkitError as error:
-        return [], [CheckResult("cluster", ok=False, message=error.message, hint=error.hint, exit_code=error.exit_code)]
+        return [], [Finding.from_error(error, "cluster")]
 
 
 def _check_borg() -> str:

@@ -29,10 +29,11 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, CommandSourceConfig
 from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.common.text_format import join_truncated
 from drkit.setup.checks import service_checks, vault_checks
-from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.k3s.datastore import detect
 from drkit.sources.postgres import cnpg_databases
@@ -81,7 +82,7 @@ def _check_api(api: HttpApi) -> str:
     return f"{api.server}: Kubernetes {version}, {len(discovery.resources)} kinds of objects{unavailable}"
 
 
-def _check_node(config: Config, machine: ClusterMember) -> CheckNote:
+def _check_node(config: Config, machine: ClusterMember) -> Finding:
     node = connect_node(machine.name, machine.address, config.cluster.ssh)
     try:
         return _inspect_node(node, machine)
@@ -92,7 +93,7 @@ def _check_node(config: Config, machine: ClusterMember) -> CheckNote:
             node.close()
 
 
-def _inspect_node(node: Node, machine: ClusterMember) -> CheckNote:
+def _inspect_node(node: Node, machine: ClusterMember) -> Finding:
     details = [_first_output_line(node, ["k3s", "--version"] if machine.is_server else ["uname", "-srm"])]
     user = _first_output_line(node, ["id", "-u"])
     if user != "0":
@@ -107,8 +108,11 @@ def _inspect_node(node: Node, machine: ClusterMember) -> CheckNote:
     skew = vault_checks.compute_skew(before, remote_time, time.time())
     details += [str(skew)] if skew else []
     skewed = skew is not None and skew.excessive
-    return CheckNote(
-        f"{machine.address}: {'; '.join(details)}", warning=skewed, hint=vault_checks.NTP_HINT if skewed else ""
+    severity = Severity.WARNING if skewed else Severity.OK
+    return Finding(
+        severity=severity,
+        message=f"{machine.address}: {'; '.join(details)}",
+        hint=vault_checks.NTP_HINT if skewed else "",
     )
 
 
@@ -150,7 +154,7 @@ def _check_command(entry: CommandSourceConfig, api: HttpApi) -> str:
     return f"container {pod.container['name']} of pod {pod.pod['metadata']['name']}"
 
 
-def _check_databases(config: Config, api: HttpApi) -> CheckNote:
+def _check_databases(config: Config, api: HttpApi) -> Finding:
     clusters = cnpg.list_clusters(api)
     summary = "; ".join(_describe_databases(api, cluster) for cluster in clusters) or "no CloudNativePG cluster"
     majors = {cnpg_databases.query_major_version(api, cluster) for cluster in clusters}
@@ -286,7 +290,7 @@ def permission_checks(config: Config, api: KubeApi) -> list[CheckSpec]:
     ]
 
 
-def _check_permissions(api: KubeApi, file: str) -> CheckNote:
+def _check_permissions(api: KubeApi, file: str) -> Finding:
     required = load_permissions(file)
     missing = missing_permissions(api, required)
     if missing:
@@ -295,17 +299,17 @@ def _check_permissions(api: KubeApi, file: str) -> CheckNote:
             _describe_missing(missing),
             f"grant the permissions as an administrator: kubectl apply -f {RBAC_DIRECTORY}/{file}",
         )
-    return CheckNote(f"all {len(required)} of {file}")
+    return passed(f"all {len(required)} of {file}")
 
 
 def _describe_missing(permissions: list[ApiPermission]) -> str:
     return f"the user of cluster.kubeconfig may not: {join_truncated(list(map(str, permissions)), _MAX_LISTED)}"
 
 
-def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
+def _check_database_permissions(config: Config, api: KubeApi) -> Finding:
     namespaces = _database_namespaces(config, api)
     if not namespaces:
-        return CheckNote("there is no CloudNativePG cluster", skipped=True)
+        return skipped("there is no CloudNativePG cluster")
     permissions = load_permissions(DATABASES_RBAC_FILE)
     required = [replace(permission, namespace=name) for permission in permissions for name in namespaces]
     if missing := missing_permissions(api, required):
@@ -314,7 +318,7 @@ def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
             for permission in missing
         }
         raise KubeRefused(403, _describe_missing(missing), "; ".join(sorted(commands)))
-    return CheckNote(f"all of {DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
+    return passed(f"all of {DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
 
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
@@ -328,12 +332,12 @@ def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
         return sorted(names)  # as in a backup, an account that cannot list clusters uses the configured ones
 
 
-def _check_excess(config: Config, api: KubeApi) -> CheckNote:
+def _check_excess(config: Config, api: KubeApi) -> Finding:
     if config.cluster.kubeconfig == "ssh":
-        return CheckNote("drkit uses the server's administrator account over SSH and stores no token", skipped=True)
+        return skipped("drkit uses the server's administrator account over SSH and stores no token")
     hint = f"use an account with only the permissions that drkit needs; see {RBAC_DIRECTORY}/{READ_RBAC_FILE}"
     if _is_allowed(api, _CLUSTER_ADMIN):
-        return CheckNote("the user of cluster.kubeconfig is a cluster administrator", warning=True, hint=hint)
+        return warning("the user of cluster.kubeconfig is a cluster administrator", hint)
     unneeded = [*_NEVER_NEEDED]
     if not config.drills.allow and not config.drills.in_lab:
         unneeded += _FOR_DRILLS
@@ -341,11 +345,9 @@ def _check_excess(config: Config, api: KubeApi) -> CheckNote:
         unneeded += _FOR_PATCHES
     excess = [str(permission) for permission in (*_excess_exec(config, api), *_granted_permissions(api, unneeded))]
     if not excess:
-        return CheckNote("none of the well-known dangerous permissions")
-    return CheckNote(
-        f"the user of cluster.kubeconfig has unneeded permissions: {join_truncated(excess, _MAX_LISTED)}",
-        warning=True,
-        hint=hint,
+        return passed("none of the well-known dangerous permissions")
+    return warning(
+        f"the user of cluster.kubeconfig has unneeded permissions: {join_truncated(excess, _MAX_LISTED)}", hint
     )
 
 
@@ -365,7 +367,7 @@ def _granted_permissions(api: KubeApi, candidates: list[ApiPermission]) -> list[
     return [permission for permission in candidates if permission not in denied]
 
 
-def _check_drill_permissions(config: Config, api: KubeApi) -> CheckNote:
+def _check_drill_permissions(config: Config, api: KubeApi) -> Finding:
     if not config.drills.allow and not config.drills.in_lab:
-        return CheckNote("no scenario is allowed (drills: allow)", skipped=True)
+        return skipped("no scenario is allowed (drills: allow)")
     return _check_permissions(api, DRILLS_RBAC_FILE)

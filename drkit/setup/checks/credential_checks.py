@@ -25,7 +25,8 @@ from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.errors import PreflightFailed
-from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.common.findings import Finding
+from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.setup.checks.vault_checks import run_remote
 from drkit.vault import borg_command
 from drkit.vault.points.signing import public_key_path
@@ -56,10 +57,10 @@ def local_credential_checks(config: Config, file: Path | None) -> list[CheckSpec
     ]
 
 
-def _check_shared(config: Config) -> CheckNote:
+def _check_shared(config: Config) -> Finding:
     if shared := secrets.find_shared_credentials(config, _credential_identity):
-        return CheckNote("\n".join(shared), warning=True, hint=secrets.SHARED_CREDENTIALS_HINT)
-    return CheckNote("each vault has its own credentials")
+        return warning("\n".join(shared), secrets.SHARED_CREDENTIALS_HINT)
+    return passed("each vault has its own credentials")
 
 
 def _credential_identity(credential: Secret | Path | None) -> str:
@@ -72,7 +73,7 @@ def _credential_identity(credential: Secret | Path | None) -> str:
     return result.stdout.split()[1].decode() if result.status == 0 else str(credential.resolve())
 
 
-def _check_files(config: Config, file: Path | None) -> CheckNote:
+def _check_files(config: Config, file: Path | None) -> Finding:
     private, trusted = _sensitive_files(config)
     if file is not None:
         trusted.add(file)
@@ -83,9 +84,9 @@ def _check_files(config: Config, file: Path | None) -> CheckNote:
     problems = [f"{path} is readable by other users" for path in readable]
     problems += [f"{path} is writable by other users" for path in writable]
     if not problems:
-        return CheckNote("other users can neither read the secrets nor change the configuration")
+        return passed("other users can neither read the secrets nor change the configuration")
     fixes = [shlex.join(["chmod", mode, *paths]) for mode, paths in (("go=", readable), ("go-w", writable)) if paths]
-    return CheckNote("\n".join(problems), warning=True, hint="; ".join(fixes))
+    return warning("\n".join(problems), "; ".join(fixes))
 
 
 def _sensitive_files(config: Config) -> tuple[set[Path], set[Path]]:
@@ -144,17 +145,17 @@ def ssh_key_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_key(name: str, vault: VaultConfig) -> CheckNote:
+def _check_key(name: str, vault: VaultConfig) -> Finding:
     key = f"vaults.{name}.ssh.key"
     port = urlsplit(vault.url).port or _SSH_PORT
     shell = run_remote(vault, ["pwd"])
     if shell.status == _SSH_FAILED:
-        return CheckNote(f"cannot log in: {process.tail(shell.stderr)}", skipped=True)
+        return skipped(f"cannot log in: {process.tail(shell.stderr)}")
     if shell.stdout.startswith(b"/") or _try_sftp(vault, port).status == 0:
         message = f"{key} is not append-only: it has shell or SFTP access on port {port} and can delete all backups"
         if vault.ssh.prune_key is not None:  # the user relies on append-only
             raise PreflightFailed(message, _RESTRICT_HINT)
-        return CheckNote(message, warning=True, hint=_RESTRICT_HINT)
+        return warning(message, _RESTRICT_HINT)
     if second_port := SFTP_PORTS.get(port):
         sftp = _try_sftp(vault, second_port)
         if sftp.status == 0:
@@ -164,13 +165,13 @@ def _check_key(name: str, vault: VaultConfig) -> CheckNote:
             )
         if "Permission denied (" not in sftp.stderr:
             message = f"cannot test {key} for SFTP access on port {second_port}: {process.tail(sftp.stderr)}"
-            return CheckNote(message, warning=True, hint=f"to be sure, {_REMOVE_BLOCK_HINT}")
+            return warning(message, f"to be sure, {_REMOVE_BLOCK_HINT}")
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
         message = f"{key} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
-        return CheckNote(message, warning=True, hint="prune from another machine, or rely on Storage Box snapshots")
-    return CheckNote(
+        return warning(message, "prune from another machine, or rely on Storage Box snapshots")
+    return passed(
         "restricted to Borg, no SFTP access; Borg does not reveal whether --append-only is set",
-        hint="enable snapshots too: append-only does not stop a modified Borg client",
+        "enable snapshots too: append-only does not stop a modified Borg client",
     )
 
 

@@ -16,6 +16,7 @@ from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, Target, VaultConfig
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
 from drkit.providers import factory
 from drkit.providers.hetzner import project, storage_box
@@ -23,7 +24,7 @@ from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.restore.plan.rebuild_spec import assign_old_nodes
-from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import archive_reader, catalog, signing
@@ -86,7 +87,7 @@ def availability_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_availability(config: Config, name: str, topology: _NewestTopology) -> CheckNote:
+def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
     document, warnings = topology.get()
     target, section = config.targets[name], f"targets.{name}"
     if not document and not target.servers:
@@ -99,15 +100,16 @@ def _check_availability(config: Config, name: str, topology: _NewestTopology) ->
         if document:
             raise
         reason = "; ".join(warnings) or "there is no backup of the topology yet"
-        return CheckNote(f"{reason}; {error.message}", skipped=not warnings, warning=bool(warnings))
+        severity = Severity.WARNING if (warnings) else Severity.SKIPPED
+        return Finding(severity=severity, message=f"{reason}; {error.message}")
     api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
     with parsing_responses():
         warnings = [*warnings, *preflight_warnings(api, desired)]
     if warnings:
         hint = f"review server_type, image, location and alternatives of {section}"
-        return CheckNote("\n".join(warnings), warning=True, hint=hint)
+        return warning("\n".join(warnings), hint)
     orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}
-    return CheckNote(f"can be ordered: {', '.join(sorted(orders))}")
+    return passed(f"can be ordered: {', '.join(sorted(orders))}")
 
 
 def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
@@ -130,11 +132,11 @@ def storage_box_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_storage_box(config: Config, name: str) -> CheckNote:
+def _check_storage_box(config: Config, name: str) -> Finding:
     found = storage_box.storage_box_for_vault(config, name)
     if found is None:
         hint = f"set vaults.{name}.storage_box.token to a read-only token of the Storage Box's project"
-        return CheckNote("no token shows its fill level and snapshot plan", skipped=True, hint=hint)
+        return skipped("no token shows its fill level and snapshot plan", hint)
     api, box = found
     vault = config.vaults[name]
     access = storage_box.access_settings(api, box, vault.url)
@@ -142,7 +144,8 @@ def _check_storage_box(config: Config, name: str) -> CheckNote:
     summary = [f"{box.name}: {box.fill_level}", *problems]
     if access and not access["reachable_externally"]:
         summary.append("external reachability is off: a restore must run inside Hetzner's network")
-    return CheckNote("; ".join(summary), warning=bool(problems), hint="; ".join(problems.values()))
+    severity = Severity.WARNING if (problems) else Severity.OK
+    return Finding(severity=severity, message="; ".join(summary), hint="; ".join(problems.values()))
 
 
 def _box_problems(box: storage_box.StorageBox) -> Iterator[tuple[str, str]]:
@@ -195,24 +198,21 @@ def target_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_target(config: Config, name: str, target: Target) -> CheckNote:
+def _check_target(config: Config, name: str, target: Target) -> Finding:
     authorized_key(f"targets.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
     unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
     if target.provider == "hetzner" and unknown and config.cluster.token is None:
         message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
         hint = f"add them to targets.{name}, or set cluster: {{token: …}} before the next backup"
-        return CheckNote(message, warning=True, hint=hint)
-    return CheckNote("an SSH key for new servers is configured")
+        return warning(message, hint)
+    return passed("an SSH key for new servers is configured")
 
 
 def token_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each configured token. A lab's tokens are never sent to the real API."""
     if config.drills.in_lab and project.is_default_endpoint():
         message = "lab token: valid only for the stand-in Hetzner API of drkit lab rehearse"
-        return [
-            CheckSpec(f"token {section}", lambda: CheckNote(message, skipped=True))
-            for section, _, _ in _configured_tokens(config)
-        ]
+        return [CheckSpec(f"token {section}", lambda: skipped(message)) for section, _, _ in _configured_tokens(config)]
     return [
         CheckSpec(
             f"token {section}",
@@ -237,7 +237,7 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
             yield f"targets.{name}.token", target.token, True
 
 
-def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> CheckNote:
+def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> Finding:
 
     token = secrets.fetch(secret, section)
     client = hcloud.Client(
@@ -267,10 +267,10 @@ def _check_token(config: Config, secret: Secret, section: str, *, needs_write: b
         raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
     excessive = may_write and section == "cluster.token"
     summary += "; a read-only token would be enough" if excessive else ""
-    return _check_token_scope(config, token, summary) if may_write else CheckNote(summary)
+    return _check_token_scope(config, token, summary) if may_write else passed(summary)
 
 
-def _check_token_scope(config: Config, token: str, summary: str) -> CheckNote:
+def _check_token_scope(config: Config, token: str, summary: str) -> Finding:
     """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
     api = storage_box.connect(token)
     urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.shares]
@@ -279,12 +279,10 @@ def _check_token_scope(config: Config, token: str, summary: str) -> CheckNote:
         names = sorted({box.name for url in urls if (box := storage_box.find_storage_box(api, url))})
     except DrkitError as error:
         message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
-        return CheckNote(message, warning=True, hint="run drkit check again")
+        return warning(message, "run drkit check again")
     if not names:
-        return CheckNote(summary)
-    return CheckNote(
-        f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", warning=True, hint=hint
-    )
+        return passed(summary)
+    return warning(f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", hint)
 
 
 def _has_write_access(client: hcloud.Client) -> bool:

@@ -2,41 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable
-from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import Any
+from dataclasses import KW_ONLY, dataclass, field
 
-from drkit.cli.common import print_debug_traceback, unexpected_error
 from drkit.common import process
 from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import unexpected_error
 
-OK, WARNING, FAILED, SKIPPED = "ok", "warning", "failed", "skipped"
 DEFAULT_TIMEOUT = 60.0
 
 _MAX_CONCURRENT = 12
 
 
-@dataclass(frozen=True)
-class CheckNote:
-    """The report of a check that did not fail.
+_logger = logging.getLogger(__name__)
 
-    Attributes:
-        warning: whether the result needs attention although backups and restores work.
-        skipped: whether nothing was tested; ``message`` gives the reason.
-    """
 
-    message: str
-    _: KW_ONLY
-    warning: bool = False
-    skipped: bool = False
-    hint: str = ""
+def passed(message: str, hint: str = "") -> Finding:
+    """Report that the subject of a check works."""
+    return Finding(severity=Severity.OK, message=message, hint=hint)
+
+
+def skipped(reason: str, hint: str = "") -> Finding:
+    """Report that nothing was tested."""
+    return Finding(severity=Severity.SKIPPED, message=reason, hint=hint)
+
+
+def warning(message: str, hint: str = "") -> Finding:
+    """Report something that needs attention, although backups and restores work."""
+    return Finding(severity=Severity.WARNING, message=message, hint=hint)
 
 
 @dataclass(frozen=True)
 class CheckSpec:
-    """A named check whose ``action`` returns a report, or raises an error.
+    """A named check whose ``action`` returns a finding or the message of a success, or raises an error.
 
     Attributes:
         timeout: in seconds.
@@ -44,36 +47,11 @@ class CheckSpec:
     """
 
     name: str
-    action: Callable[[], str | CheckNote]
+    action: Callable[[], str | Finding]
     timeout: float = DEFAULT_TIMEOUT
     timeout_exit_code: int = 3
     _: KW_ONLY
     warn_only: bool = False
-
-
-@dataclass(frozen=True)
-class CheckResult:
-    """The result of a check. The field names are keys of ``drkit check --json``."""
-
-    name: str
-    _: KW_ONLY
-    ok: bool
-    message: str
-    hint: str = ""
-    exit_code: int = 0
-    warning: bool = False
-    skipped: bool = False
-
-    @property
-    def status(self) -> str:
-        if not self.ok:
-            return FAILED
-        if self.skipped:
-            return SKIPPED
-        return WARNING if self.warning else OK
-
-    def as_json(self) -> dict[str, Any]:
-        return {**asdict(self), "status": self.status}
 
 
 @dataclass
@@ -81,13 +59,13 @@ class RunningCheck:
     """A check that was submitted to the runner."""
 
     check: CheckSpec
-    result: CheckResult | None = None
+    result: Finding | None = None
     started_at: float = 0.0
     """Monotonic time."""
     running: threading.Event = field(default_factory=threading.Event)
     done: threading.Event = field(default_factory=threading.Event)
 
-    def wait(self) -> CheckResult:
+    def wait(self) -> Finding:
         """Wait for the result. After a timeout, the thread is abandoned and runs until drkit exits."""
         self.running.wait()
         self.done.wait(max(0.0, self.started_at + self.check.timeout - time.monotonic()))
@@ -95,11 +73,7 @@ class RunningCheck:
             return self.result
         message = f"no answer within {self.check.timeout:.0f} s"
         hint = "check the host and the network connection, then try again"
-        if self.check.warn_only:
-            return CheckResult(self.check.name, ok=True, message=message, hint=hint, warning=True)
-        return CheckResult(
-            self.check.name, ok=False, message=message, hint=hint, exit_code=self.check.timeout_exit_code
-        )
+        return _name_finding(self.check, Finding(message=message, hint=hint, exit_code=self.check.timeout_exit_code))
 
 
 class CheckRunner:
@@ -130,25 +104,21 @@ class CheckRunner:
                 self._slots.acquire()
 
 
-def run_check(check: CheckSpec) -> CheckResult:
+def run_check(check: CheckSpec) -> Finding:
     """Run a check in the current thread and convert any error to a result."""
     try:
-        note = check.action()
+        result = check.action()
     except DrkitError as error:
-        return _failure_result(check, error)
+        result = Finding.from_error(error)
     except (process.DeadlineExceeded, OSError) as error:
-        return _failure_result(check, DrkitError(str(error)))
+        result = Finding.from_error(DrkitError(str(error)))
     except Exception as error:  # noqa: BLE001 - the thread would end without a result
-        print_debug_traceback()
-        return _failure_result(check, unexpected_error(error))
-    if isinstance(note, str):
-        note = CheckNote(note)
-    return CheckResult(
-        check.name, ok=True, message=note.message, hint=note.hint, warning=note.warning, skipped=note.skipped
-    )
+        _logger.info("%s", traceback.format_exc().rstrip())
+        result = Finding.from_error(unexpected_error(error))
+    return _name_finding(check, passed(result) if isinstance(result, str) else result)
 
 
-def _failure_result(check: CheckSpec, error: DrkitError) -> CheckResult:
-    if check.warn_only:
-        return CheckResult(check.name, ok=True, message=error.message, hint=error.hint, warning=True)
-    return CheckResult(check.name, ok=False, message=error.message, hint=error.hint, exit_code=error.exit_code)
+def _name_finding(check: CheckSpec, finding: Finding) -> Finding:
+    if check.warn_only and finding.is_failure:
+        finding = warning(finding.message, finding.hint)
+    return finding.replace(subject=check.name)

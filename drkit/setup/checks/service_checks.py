@@ -15,13 +15,14 @@ from drkit.common import process
 from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
+from drkit.common.findings import Finding, Severity
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.restore.old_cluster import check_health_url
 from drkit.service.monitor import prometheus
-from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.setup.discover import probe_url
 from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client import programs
@@ -41,7 +42,7 @@ def database_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
+def _check_database(config: Config, database: DsnDatabase) -> Finding:
 
     dsn = read_dsn(database, "databases")
     try:
@@ -55,23 +56,22 @@ def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
     summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
     if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
         hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
-        return CheckNote(f"{summary}; missing in version {major}: {', '.join(missing)}", warning=True, hint=hint)
+        return warning(f"{summary}; missing in version {major}: {', '.join(missing)}", hint)
     return with_scratch_warning(config, summary, [major])
 
 
-def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) -> CheckNote:
+def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) -> Finding:
     """Return ``summary``, as a warning if ``verify --deep`` has neither the programs nor an image of a version."""
     for major in majors:
         if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
             continue
         image = config.postgresql.scratch_image_for(major)
         if not (container.engine_version() and container.has_image(image)):
-            return CheckNote(
+            return warning(
                 f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
-                warning=True,
-                hint=f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
+                f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
             )
-    return CheckNote(summary)
+    return passed(summary)
 
 
 def metrics_checks(config: Config) -> list[CheckSpec]:
@@ -84,19 +84,20 @@ def metrics_checks(config: Config) -> list[CheckSpec]:
     return checks
 
 
-def _check_pushgateway(url: str) -> CheckNote:
+def _check_pushgateway(url: str) -> Finding:
     """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
     response = probe_url(f"{url.rstrip('/')}/-/ready")
     hint = "" if response.healthy else "check that the Pushgateway is running and reachable from this machine"
-    return CheckNote(f"{url}: {response.message}", warning=not response.healthy, hint=hint)
+    severity = Severity.WARNING if not response.healthy else Severity.OK
+    return Finding(severity=severity, message=f"{url}: {response.message}", hint=hint)
 
 
-def _check_textfile(path: Path) -> CheckNote:
+def _check_textfile(path: Path) -> Finding:
 
     prometheus.check_textfile_path(path)
     if not os.access(path.parent, os.W_OK):
-        return CheckNote(f"{path.parent} is not writable", warning=True, hint="give this user write access")
-    return CheckNote(f"{path} is writable")
+        return warning(f"{path.parent} is not writable", "give this user write access")
+    return passed(f"{path} is writable")
 
 
 def health_checks(config: Config) -> list[CheckSpec]:
@@ -108,14 +109,16 @@ def health_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_health_url(url: str, address: str | None) -> CheckNote:
+def _check_health_url(url: str, address: str | None) -> Finding:
     if address:
         problem = check_health_url(url, address)
         hint = "deploy the application: drkit lab up --workload" if problem else ""
-        return CheckNote(problem or f"healthy at {address}", warning=bool(problem), hint=hint)
+        severity = Severity.WARNING if (problem) else Severity.OK
+        return Finding(severity=severity, message=problem or f"healthy at {address}", hint=hint)
     response = probe_url(url)
     hint = "" if response.healthy else "check the application, or correct the URL under health in drkit.yaml"
-    return CheckNote(response.message, warning=not response.healthy, hint=hint)
+    severity = Severity.WARNING if not response.healthy else Severity.OK
+    return Finding(severity=severity, message=response.message, hint=hint)
 
 
 def scratch_checks(config: Config) -> list[CheckSpec]:
@@ -123,35 +126,34 @@ def scratch_checks(config: Config) -> list[CheckSpec]:
     return [CheckSpec("scratch PostgreSQL", lambda: _check_scratch_server(config))]
 
 
-def _check_scratch_server(config: Config) -> CheckNote:
+def _check_scratch_server(config: Config) -> Finding:
     majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
     engine = container.engine_version()
     if not majors:
         if engine:
-            return CheckNote(f"no server programs; all versions in containers (Docker {engine})")
-        return CheckNote("no server programs, and no container engine", warning=True, hint=_SCRATCH_HINT)
+            return passed(f"no server programs; all versions in containers (Docker {engine})")
+        return warning("no server programs, and no container engine", _SCRATCH_HINT)
     try:
         sandbox = sandbox_command.find_sandbox()
     except PreflightFailed as error:
         if engine:
-            return CheckNote(f"all versions in containers (Docker {engine}), because {error.message}")
-        return CheckNote(f"verify --deep will refuse to run: {error.message}", warning=True, hint=error.hint)
+            return passed(f"all versions in containers (Docker {engine}), because {error.message}")
+        return warning(f"verify --deep will refuse to run: {error.message}", error.hint)
     installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
     if not sandbox.contains_signals:
-        return CheckNote(
+        return warning(
             f"{installed}; code in a dump could kill other processes of this user",
-            warning=True,
-            hint="install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
+            "install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
         )
     others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
-    return CheckNote(f"{installed}; {others}")
+    return passed(f"{installed}; {others}")
 
 
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
     if not config.drills.allow:
         reason = "the lab allows every scenario" if config.drills.in_lab else "no scenario is allowed (drills: allow)"
-        return [CheckSpec("drills", lambda: CheckNote(reason, skipped=True))]
+        return [CheckSpec("drills", lambda: skipped(reason))]
     code = PreflightFailed.exit_code
     return [
         CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),
@@ -172,17 +174,15 @@ def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
     return ", ".join(config.drills.allow)
 
 
-def _check_watchdog(config: Config) -> CheckNote:
+def _check_watchdog(config: Config) -> Finding:
     host, uses_provider = config.drills.watchdog, config.drills.provider == "hetzner"
     if host is None:
         if not uses_provider:
-            return CheckNote("not configured, and not needed without a provider", skipped=True)
+            return skipped("not configured, and not needed without a provider")
         message = "not configured: drills that power off a node are refused"
-        return CheckNote(
-            message, warning=True, hint="set drills.watchdog to a host with curl and systemd, or to `local`"
-        )
+        return warning(message, "set drills.watchdog to a host with curl and systemd, or to `local`")
     if host == LOCAL_WATCHDOG:
-        return CheckNote("this machine")
+        return passed("this machine")
     # If the watchdog is a cluster node, use its configured address.
     addresses = {machine.name: machine.address for machine in cluster_machines(config.cluster, None)}
     node = connect_node(host, addresses.get(host, host), config.cluster.ssh)
@@ -193,7 +193,7 @@ def _check_watchdog(config: Config) -> CheckNote:
             node.close()
     if problem:
         raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
-    return CheckNote(f"{host}: reachable and able to revert faults")
+    return passed(f"{host}: reachable and able to revert faults")
 
 
 def replication_checks(config: Config) -> list[CheckSpec]:
@@ -207,7 +207,7 @@ def replication_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_wal_stream(stream: WalStream) -> str | CheckNote:
+def _check_wal_stream(stream: WalStream) -> str | Finding:
 
     with stream.connect() as primary, primary.session() as session:
         primary.require_safe_settings(session)
@@ -222,5 +222,5 @@ def _check_wal_stream(stream: WalStream) -> str | CheckNote:
             f"install either (Debian: postgresql-{server.major})",
         )
     if received is None:
-        return CheckNote("no archiver is connected", warning=True, hint="start it: drkit schedule run")
+        return warning("no archiver is connected", "start it: drkit schedule run")
     return f"streaming through the slot {primary.slot}"

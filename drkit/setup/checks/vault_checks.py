@@ -6,7 +6,7 @@ import configparser
 import shlex
 import shutil
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -17,7 +17,8 @@ from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import NoRepository, VaultUnreachable
-from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.common.findings import Finding, Severity
+from drkit.setup.checks.runner import CheckSpec, passed, warning
 from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
 from drkit.vault.local_state import missing_repository_error
@@ -134,7 +135,7 @@ def _check_vault(
     return f"{vault.url}: opened with the passphrase; {len(points)} recovery points"
 
 
-def _check_storage(config: Config, connections: SshConnections, vault: VaultConfig) -> CheckNote:
+def _check_storage(config: Config, connections: SshConnections, vault: VaultConfig) -> Finding:
     if vault.is_remote:
         return _check_remote_storage(vault, connections.get(vault.url, vault.ssh).shell())
     note = _check_local_storage(Path(vault.url))
@@ -145,10 +146,10 @@ def _check_storage(config: Config, connections: SshConnections, vault: VaultConf
         return note
     hint = "; ".join(filter(None, (note.hint, "use storage outside the cluster, such as a Storage Box")))
     message = f"{note.message}; stored on {local_server}, and would be lost with the cluster"
-    return replace(note, message=message, warning=True, hint=hint)
+    return warning(message, hint)
 
 
-def _check_local_storage(path: Path) -> CheckNote:
+def _check_local_storage(path: Path) -> Finding:
     existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
     usage = shutil.disk_usage(existing)
     space = DiskSpace(usage.free, usage.total)
@@ -161,10 +162,10 @@ def _check_local_storage(path: Path) -> CheckNote:
     details.append("append-only" if append_only else "not append-only: an intruder on this machine can delete it")
     note = _storage_note(details, space, None)
     # A hint makes the default output show the result.
-    return note if append_only or note.hint else replace(note, hint="keep a copy on an append-only Storage Box too")
+    return note if append_only or note.hint else note.replace(hint="keep a copy on an append-only Storage Box too")
 
 
-def _check_remote_storage(vault: VaultConfig, shell: str) -> CheckNote:
+def _check_remote_storage(vault: VaultConfig, shell: str) -> Finding:
     """Inspect the vault's host. A key restricted to ``borg serve`` can read only Borg's version."""
     details = [_check_remote_borg(vault, shell)]
     free = run_remote(vault, ["df", "-Pk", "."], shell)
@@ -173,7 +174,7 @@ def _check_remote_storage(vault: VaultConfig, shell: str) -> CheckNote:
         details.append(
             "free space, append-only mode and clock are unknown, because the key can run only Borg on this port"
         )
-        return CheckNote("; ".join(details))
+        return passed("; ".join(details))
     details += [str(space), "not append-only: the key can run programs other than Borg"]
     before = time.time()
     date = run_remote(vault, ["date", "+%s.%N"], shell)
@@ -181,11 +182,12 @@ def _check_remote_storage(vault: VaultConfig, shell: str) -> CheckNote:
     return _storage_note(details, space, skew)
 
 
-def _storage_note(details: list[str], space: DiskSpace, skew: ClockSkew | None) -> CheckNote:
+def _storage_note(details: list[str], space: DiskSpace, skew: ClockSkew | None) -> Finding:
     details += [str(skew)] if skew else []
     hints = ["free space with drkit prune, or use a larger disk"] if space.is_low else []
     hints += [NTP_HINT] if skew is not None and skew.excessive else []
-    return CheckNote("; ".join(details), warning=bool(hints), hint="; ".join(hints))
+    severity = Severity.WARNING if (hints) else Severity.OK
+    return Finding(severity=severity, message="; ".join(details), hint="; ".join(hints))
 
 
 def _check_remote_borg(vault: VaultConfig, shell: str) -> str:

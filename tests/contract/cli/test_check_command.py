@@ -18,7 +18,7 @@ from drkit.cli.main import app
 from drkit.common.errors import VaultUnreachable
 from drkit.drill.faults import revert_timer
 from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.runner import CheckNote, CheckRunner, CheckSpec
+from drkit.setup.checks.runner import CheckRunner, CheckSpec, passed
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
@@ -74,7 +74,7 @@ class Config:
         assert result.exit_code == expect, result.output
         document = json.loads(result.stdout)
         assert document["ok"] == (expect == 0)
-        return {check["name"]: check for check in document["checks"]}
+        return {check["subject"]: check for check in document["checks"]}
 
 
 @pytest.fixture
@@ -89,12 +89,12 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
 def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryApi, host: BorgServer) -> None:
     config.cluster(api, host)
     checks = config.check()
-    assert checks["cluster API"]["status"] == "ok"
-    assert checks["node k3s-w1"]["status"] == "ok"
+    assert checks["cluster API"]["severity"] == "ok"
+    assert checks["node k3s-w1"]["severity"] == "ok"
     assert "clock is in sync" in checks["node k3s-w1"]["message"]
-    assert checks["permissions to read the cluster"]["status"] == "ok"
-    assert checks["permissions to read databases"]["status"] == "skipped"
-    assert checks["permissions to drill"]["status"] == "skipped"
+    assert checks["permissions to read the cluster"]["severity"] == "ok"
+    assert checks["permissions to read databases"]["severity"] == "skipped"
+    assert checks["permissions to drill"]["severity"] == "skipped"
     assert "no repository yet" in checks["vault cluster"]["message"]
     assert "free" in checks["storage of vault cluster"]["message"]
     assert not (config.directory / "vault").exists()
@@ -133,7 +133,7 @@ def test_missing_permissions_are_reported_with_the_rbac_file(config: Config, api
     config.document["drills"] = {"allow": ["node-drain"], "watchdog": "local"}
     api.granted = cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE)
     result = config.check(expect=3)["permissions to drill"]
-    assert result["status"] == "failed"
+    assert result["severity"] == "error"
     assert "create pods/eviction" in result["message"]
     assert "rbac-drills.yaml" in result["hint"]
 
@@ -163,9 +163,9 @@ def test_server_without_k3s_fails_only_its_own_check(config: Config, api: Memory
     config.cluster(api, host)
     config.document["cluster"]["servers"] = [{"name": "k3s-1", "address": "127.0.0.1"}]
     checks = config.check(expect=3)
-    assert checks["node k3s-1"]["status"] == "failed"
+    assert checks["node k3s-1"]["severity"] == "error"
     assert checks["node k3s-1"]["hint"]
-    assert checks["cluster API"]["ok"]
+    assert checks["cluster API"]["severity"] != "error"
 
 
 def test_read_only_token_suffices_for_backup_but_not_for_restore(
@@ -182,8 +182,8 @@ def test_read_only_token_suffices_for_backup_but_not_for_restore(
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         checks = config.check(expect=16)
     assert checks["token cluster.token"]["message"] == "valid: a project with 1 servers; read-only"
-    assert checks["token targets.writer.token"]["status"] == "ok"
-    assert checks["token targets.reader.token"]["status"] == "failed"
+    assert checks["token targets.writer.token"]["severity"] == "ok"
+    assert checks["token targets.reader.token"]["severity"] == "error"
     assert "Read & Write" in checks["token targets.reader.token"]["hint"]
     assert "unauthorized" in checks["token targets.wrong.token"]["message"]
     assert provider.project == {"servers": [{"name": "k3s-1"}]}
@@ -194,8 +194,10 @@ def test_lab_token_is_not_sent_to_hetzner(config: Config) -> None:
     config.document["drills"] = {"provider": "lab"}
     config.document["targets"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}
     checks = config.check(expect=4)
-    assert [name for name, seen in checks.items() if not seen["ok"]] == ["target new"], "the target has no SSH key"
-    assert checks["token targets.new.token"]["status"] == "skipped"
+    assert [name for name, seen in checks.items() if seen["severity"] == "error"] == ["target new"], (
+        "the target has no SSH key"
+    )
+    assert checks["token targets.new.token"]["severity"] == "skipped"
     assert "stand-in" in checks["token targets.new.token"]["message"]
 
 
@@ -213,16 +215,16 @@ def test_vault_host_check_reports_borg_version_and_key_restriction(
     settings |= {"url": host.url("db"), "ssh": {"key": str(host.key), "known_hosts": str(host.known_hosts)}}
     settings["remote_path"] = "/usr/bin/env"
     other = config.check(expect=10)
-    assert other["storage of vault cluster"]["status"] == "warning"
+    assert other["storage of vault cluster"]["severity"] == "warning"
     assert "remote_path" in other["storage of vault cluster"]["hint"]
 
 
 def test_allowed_drills_are_validated(config: Config) -> None:
-    assert config.check()["drills"]["status"] == "skipped"
+    assert config.check()["drills"]["severity"] == "skipped"
     config.document["drills"] = {"allow": ["no-such-thing"], "watchdog": "local"}
     checks = config.check(expect=4)
     assert "no-such-thing" in checks["allowed drills"]["message"]
-    assert checks["drill watchdog"]["status"] == "ok"
+    assert checks["drill watchdog"]["severity"] == "ok"
     config.document["drills"] = {"allow": ["worker-down", "memory-pressure"], "watchdog": "local"}
     message = config.check(expect=4)["allowed drills"]["message"]
     assert message == "drills.allow: memory-pressure can only run in a lab"
@@ -240,10 +242,10 @@ def test_watchdog_that_cannot_reach_the_provider_fails(config: Config, monkeypat
     }
     with hetzner_stub.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
-        assert config.check()["drill watchdog"]["status"] == "ok"
+        assert config.check()["drill watchdog"]["severity"] == "ok"
         address = provider.endpoint
     result = config.check(expect=16)["drill watchdog"]
-    assert (result["status"], f"cannot reach {address}" in result["message"]) == ("failed", True)
+    assert (result["severity"], f"cannot reach {address}" in result["message"]) == ("error", True)
 
 
 def test_hanging_checks_time_out_without_blocking_others(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,10 +270,10 @@ def test_hanging_checks_time_out_without_blocking_others(monkeypatch: pytest.Mon
 
     code = VaultUnreachable.exit_code
     hanging = [CheckSpec(f"hangs {number}", hang, 0.2, timeout_exit_code=code) for number in range(30)]
-    pending = CheckRunner().start([*hanging, CheckSpec("answers", lambda: CheckNote("well"))])
+    pending = CheckRunner().start([*hanging, CheckSpec("answers", lambda: passed("well"))])
     results = [check.wait() for check in pending]
     never_set.set()
-    assert [result.status for result in results] == ["failed"] * 30 + ["ok"]
+    assert [result.severity for result in results] == ["error"] * 30 + ["ok"]
     assert {result.exit_code for result in results[:30]} == {code}
     assert "no answer within" in results[0].message
     assert 0 < sum(waits) < 20, "even one after another, the waits stay within the checks' timeouts"

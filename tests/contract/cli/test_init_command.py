@@ -124,7 +124,7 @@ def test_generated_configuration_passes_drkit_check(
     status, output = init(tmp_path, "--kubeconfig", file, *vault, *ssh_options(host))
     assert status == 0, output
     result = CliRunner().invoke(app, ["check", "--config", str(tmp_path / "drkit.yaml"), "--json"])
-    checks = {check["name"]: check["status"] for check in json.loads(result.stdout)["checks"]}
+    checks = {check["subject"]: check["severity"] for check in json.loads(result.stdout)["checks"]}
     assert result.exit_code == 0, result.output
     assert checks["cluster API"] == checks["node k3s-w1"] == checks["vault databases"] == "ok"
     assert checks["shared credentials"] == "ok"

@@ -100,8 +100,8 @@ def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Pat
         ({}, "ok", "can be ordered"),
         ({"server_type": "cx22"}, "warning", "a restore uses cx23"),
         ({"image": "ubuntu-22.04"}, "warning", "cannot be ordered after"),
-        ({"image": "debian-11"}, "failed", "no image debian-11"),
-        ({"location": "ash"}, "failed", "not offered"),
+        ({"image": "debian-11"}, "error", "no image debian-11"),
+        ({"location": "ash"}, "error", "not offered"),
         ({"image": None}, "skipped", "no backup of the topology yet"),
     ],
 )
@@ -110,7 +110,7 @@ def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
     (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), targets={"new": target | change}))
     result = run_check(check)
-    assert (result.status, message in result.message) == (status, True), result.message
+    assert (result.severity, message in result.message) == (status, True), result.message
 
 
 def test_storage_box_check(api: HetznerStandIn) -> None:
@@ -121,14 +121,14 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     box = storage_box.connect(api.token).client.storage_boxes.get_by_id(raw["id"])
     box.create_subaccount(home_directory="k3s", password="A-password-0f-the-test", access_settings=access)
     url = "ssh://u2-sub1@u2-sub1.your-storagebox.de:23/./drkit"
-    assert run_check(hetzner_checks.storage_box_checks(config(url, {}))[0]).status == "skipped"
+    assert run_check(hetzner_checks.storage_box_checks(config(url, {}))[0]).severity == "skipped"
     check = hetzner_checks.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
-    assert run_check(check).status == "ok"
+    assert run_check(check).severity == "ok"
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
     account["access_settings"].update(ssh_enabled=False, reachable_externally=False)
     result = run_check(check)
-    assert result.status == "warning"
+    assert result.severity == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
         assert message in result.message
     assert "has no Storage Box" in run_check(hetzner_checks.storage_box_checks(config())[0]).message

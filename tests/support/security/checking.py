@@ -18,4 +18,4 @@ def run_check(directory: Path, *, expect: int = 0) -> dict[str, dict[str, Any]]:
         app, ["check", "--config", str(directory / "drkit.yaml"), "--json"], env=environment
     )
     assert invocation.exit_code == expect, invocation.output
-    return {result["name"]: result for result in json.loads(invocation.stdout)["checks"]}
+    return {result["subject"]: result for result in json.loads(invocation.stdout)["checks"]}

@@ -44,6 +44,6 @@ def test_free_space_is_parsed_from_df() -> None:
 def test_bug_in_a_check_is_its_result() -> None:
     broken, working = CheckRunner().start([CheckSpec("broken", lambda: str(1 / 0)), CheckSpec("working", lambda: "")])
     result = broken.wait()
-    assert (result.status, result.exit_code) == ("failed", 1)
+    assert (result.severity, result.exit_code) == ("error", 1)
     assert result.message == "unexpected error: ZeroDivisionError: division by zero"
-    assert working.wait().ok
+    assert working.wait().severity == "ok"
