@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Literal
@@ -12,8 +11,8 @@ from urllib.parse import quote, urlencode
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
-from drkit.common import process
 from drkit.common.errors import KubeUnreachable, SourceFailed
+from drkit.common.waiting import poll
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
 CLUSTER_LABEL = "cnpg.io/cluster"
@@ -55,30 +54,31 @@ def list_clusters(kube: KubeApi) -> list[PostgresCluster]:
     return sorted(PostgresCluster(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
 
 
-def wait_for_instance(
-    kube: KubeApi, cluster: PostgresCluster, preferred: Role, *, pause: Callable[[float], None] = process.pause
-) -> PostgresInstance:
+def wait_for_instance(kube: KubeApi, cluster: PostgresCluster, preferred: Role) -> PostgresInstance:
     """Return the instance to back up, waiting through a failover or an API server restart.
 
     Raises:
         SourceFailed: the cluster does not exist, or had no primary within ``WAIT_SECONDS``.
     """
-    deadline = time.monotonic() + WAIT_SECONDS
-    while True:
+
+    def choose() -> PostgresInstance | SourceFailed:
         try:
             choice = _current_instance(kube, cluster, preferred)
-        except KubeUnreachable:
-            if time.monotonic() > deadline:
-                raise
-            choice = "the API server is unreachable"
+        except KubeUnreachable as error:
+            return error
         if isinstance(choice, PostgresInstance):
             return choice
-        if time.monotonic() > deadline:
-            raise SourceFailed(
-                f"{cluster}: {choice}, after {WAIT_SECONDS:.0f} s of waiting",
-                f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
-            )
-        pause(_POLL_SECONDS)
+        return SourceFailed(
+            f"{cluster}: {choice}, after {WAIT_SECONDS:.0f} s of waiting",
+            f"check its status: kubectl get clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+        )
+
+    result = poll(
+        choose, until=lambda choice: isinstance(choice, PostgresInstance), seconds=WAIT_SECONDS, interval=_POLL_SECONDS
+    )
+    if isinstance(result, SourceFailed):
+        raise result
+    return result
 
 
 def current_primary(kube: KubeApi, cluster: PostgresCluster) -> PostgresInstance | str:

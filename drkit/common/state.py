@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
-from drkit.common import process
+from drkit.common.waiting import poll
 
 _WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
 """The process id is only a hint for the user."""
@@ -138,16 +138,13 @@ def _acquire(
     file: IO[str], wait: float, make_error: Callable[[str], Exception], on_wait: Callable[[str], None]
 ) -> None:
     # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
-    deadline = time.monotonic() + wait
-    notified = False
-    while not try_lock(file.fileno()):
-        owner = _describe_holder(file)
-        if time.monotonic() >= deadline:
-            raise make_error(owner)
-        if not notified:
-            on_wait(owner)
-            notified = True
-        process.pause(0.1)
+    if try_lock(file.fileno()):
+        return
+    if wait > 0:
+        on_wait(_describe_holder(file))
+    # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
+    if not poll(lambda: try_lock(file.fileno()), seconds=wait, interval=0.1):
+        raise make_error(_describe_holder(file))
 
 
 def try_lock(handle: int) -> bool:

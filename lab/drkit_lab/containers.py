@@ -24,6 +24,7 @@ from docker.types import IPAMConfig, IPAMPool
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.waiting import poll
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.topology import (
     DISK_VARIABLE,
@@ -274,12 +275,15 @@ def wait_until(
     Raises:
         DrkitError: ``timeout`` seconds have passed. The error contains ``message`` and the result of ``explain``.
     """
-    deadline = time.monotonic() + timeout
-    while not condition():
+
+    def check() -> bool:
+        if condition():
+            return True
         process.check_interrupt()
-        if time.monotonic() > deadline:
-            raise DrkitError(f"{message}: timed out after {timeout:.0f} s\n{explain()}".rstrip())
-        time.sleep(interval)
+        return False
+
+    if not poll(check, seconds=timeout, interval=interval):
+        raise DrkitError(f"{message}: timed out after {timeout:.0f} s\n{explain()}".rstrip())
 
 
 def remove_all(engine: DockerClient, lab: str, label: str = LABEL) -> int:

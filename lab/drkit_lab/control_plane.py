@@ -10,8 +10,7 @@ import base64
 import json
 import secrets
 import subprocess
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -27,6 +26,7 @@ from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, KubeUnreachable
 from drkit.common.state import write_durably
+from drkit.common.waiting import NotReady, wait_for
 from drkit_lab import packages
 from drkit_lab.ports import free_port
 
@@ -128,7 +128,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         stack.callback(processes.stop)
         processes.start("etcd")
         processes.start(_API)
-        _wait_for_file(directory / _CERTIFICATE, processes)
+        _wait_until((directory / _CERTIFICATE).exists, processes)
         authority = (directory / _CERTIFICATE).read_bytes()
         access = ApiAccess(f"https://127.0.0.1:{ports[2]}", authority, "", KubeCredentials(token=token))
         _write_kubeconfig(directory, access.server, authority, token)
@@ -203,17 +203,9 @@ def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, l
     }
 
 
-def _wait_for_file(path: Path, processes: _Processes) -> None:
-    deadline = time.monotonic() + _START_SECONDS
-    while not path.exists():
-        _check_and_sleep(processes, deadline)
-
-
 def _wait_for_api(plane: ControlPlane, path: str = "/readyz") -> None:
     transport = HttpTransport(plane.access, SystemClock())
-    deadline = time.monotonic() + _START_SECONDS
-    while not _responds_ok(transport, path):
-        _check_and_sleep(plane._processes, deadline)  # noqa: SLF001 - same module
+    _wait_until(lambda: _responds_ok(transport, path), plane._processes)  # noqa: SLF001 - same module
     transport.close()
 
 
@@ -224,8 +216,12 @@ def _responds_ok(transport: HttpTransport, path: str) -> bool:
         return False
 
 
-def _check_and_sleep(processes: _Processes, deadline: float) -> None:
-    failure = processes.describe_exit()
-    if failure or time.monotonic() > deadline:
-        raise DrkitError(f"the lab's control plane did not start: {failure or 'timed out'}")
-    time.sleep(_POLL_SECONDS)
+def _wait_until(is_ready: Callable[[], bool], processes: _Processes) -> None:
+    def attempt() -> None:
+        if is_ready():
+            return
+        if failure := processes.describe_exit():
+            raise DrkitError(f"the lab's control plane did not start: {failure}")
+        raise NotReady
+
+    wait_for("the lab's control plane", attempt, seconds=_START_SECONDS, interval=_POLL_SECONDS)

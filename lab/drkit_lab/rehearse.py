@@ -29,6 +29,7 @@ from drkit.common import process, state
 from drkit.common.config.loader import edit_config
 from drkit.common.errors import DrkitError, RestoreFailed
 from drkit.common.progress import Reporter
+from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS
 from drkit_lab import containers, lifecycle, packages, routing_config
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, LabFiles, locate_lab_files
@@ -203,27 +204,28 @@ class _SiteClient:
 
     def has_document(self, key: str) -> bool:
         """Return whether the site has a document from ``try_write``. Retry failed requests."""
-        deadline = time.monotonic() + _SETTLE_SECONDS
-        while time.monotonic() < deadline:
+
+        def attempt() -> bool:
             status, body = self._request("GET", f"/documents/{key}")
             if status == http.client.OK or "document not found" in body:
                 return body.strip() == key
-            process.pause(_RETRY_SECONDS)
-        raise DrkitError(f"{self.host} does not answer")
+            raise NotReady(f"HTTP {status}")
+
+        return wait_for(f"an answer from {self.host}", attempt, seconds=_SETTLE_SECONDS, interval=_RETRY_SECONDS)
 
     def compare(self, documents: Mapping[str, str]) -> dict[str, Any]:
         """Check the site's health and documents, retrying while pods start after the restore."""
-        deadline = time.monotonic() + _SETTLE_SECONDS
-        while True:
+
+        def read() -> dict[str, Any]:
             health = self._request("GET", "/health")[0]
             present = sum(
                 self._request("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items()
             )
             result = {"health": health, "documents": len(documents), "present": present}
             intact = health == http.client.OK and present == len(documents)
-            if intact or time.monotonic() > deadline:
-                return {**result, "equal": intact}
-            process.pause(_RETRY_SECONDS)
+            return {**result, "equal": intact}
+
+        return poll(read, until=lambda result: result["equal"], seconds=_SETTLE_SECONDS, interval=_RETRY_SECONDS)
 
     def _request(
         self, method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None

@@ -12,7 +12,6 @@ import shlex
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.waiting import poll
 from drkit.vault.borg import find_borg
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.ports import free_port
@@ -219,13 +219,13 @@ def generate_ssh_key(key: Path, comment: str = "drkit-lab") -> None:
 
 
 def _wait_for_sshd(port: int, sshd: subprocess.Popen[bytes], log: Path) -> None:
-    deadline = time.monotonic() + _START_SECONDS
-    while sshd.poll() is None and time.monotonic() < deadline:
+    def answers() -> bool:
         with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
-            if connection.recv(4) == b"SSH-":
-                return
-        time.sleep(0.02)
-    raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}")
+            return connection.recv(4) == b"SSH-"
+        return False
+
+    if not poll(answers, until=lambda up: up or sshd.poll() is not None, seconds=_START_SECONDS, interval=0.02):
+        raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}")
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from drkit.common import process, progress
 from drkit.common.errors import ProviderFailed
 from drkit.common.progress import Reporter
-from drkit.common.waiting import poll
+from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.providers import naming
 
 if TYPE_CHECKING:
@@ -224,20 +224,21 @@ class HetznerApi:
 
     def delete(self, resource: HetznerResource) -> bool:
         """Delete a resource, wait for the deletion, and return whether the resource existed."""
-        deadline = time.monotonic() + self.timeout
-        while True:
+
+        def attempt() -> bool:
             try:
                 response = resource.delete()
             except ProviderFailed as error:
+                if error.code == IN_USE:  # by a resource whose deletion may still be in progress
+                    raise NotReady(error.message) from error
                 if error.code == NOT_FOUND:
                     return False
-                # Resources that use this one may still be in the process of deletion.
-                if error.code != IN_USE or time.monotonic() > deadline:
-                    raise
-                process.pause(self.pause)
-            else:
-                self.wait_for_actions(_started_actions(response))
-                return True
+                raise
+            self.wait_for_actions(_started_actions(response))
+            return True
+
+        in_use = partial(ProviderFailed, code=IN_USE)
+        return wait_for("a deletion", attempt, seconds=self.timeout, interval=self.pause, error=in_use)
 
     def wait_for_actions(self, actions: Iterable[BoundAction]) -> None:
         """Wait for actions to finish.

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from drkit.common import process
 from drkit.common.errors import ProviderFailed
+from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner import server_types
 from drkit.providers.hetzner.cloud_api import (
@@ -81,8 +80,8 @@ def _create(api: HetznerApi, desired: DesiredResources, spec: DesiredServer) -> 
     )
     settings = first_boot.cloud_config_settings(spec, current_network(api, desired))
     options = _server_options(api, desired, spec)
-    deadline = time.monotonic() + api.timeout
-    while True:
+
+    def attempt() -> BoundServer:
         for choice in tuple(candidates):
             try:
                 created = _try_create(api, options, settings, spec, choice)
@@ -97,16 +96,19 @@ def _create(api: HetznerApi, desired: DesiredResources, spec: DesiredServer) -> 
                 continue
             if created is not None:
                 return created
-        summary = ", ".join(map(str, candidates))
-        if time.monotonic() > deadline:
-            raise ProviderFailed(
-                f"{spec.name}: sold out for {api.timeout:.0f} s: {summary}",
-                "add fallbacks of the same architecture to the target's alternatives:"
-                " [{location: fsn1}, {server_type: cax21}], then --resume",
-                code="resource_unavailable",
-            )
-        api.reporter.note(f"{spec.name}: sold out: {summary}; retrying")
-        process.pause(min(_SOLD_OUT_RETRY_SECONDS, max(api.pause, api.timeout / 10)))
+        reason = f"sold out: {', '.join(map(str, candidates))}"
+        api.reporter.note(f"{spec.name}: {reason}")
+        raise NotReady(reason)
+
+    return wait_for(
+        f"the server {spec.name}",
+        attempt,
+        seconds=api.timeout,
+        interval=min(_SOLD_OUT_RETRY_SECONDS, max(api.pause, api.timeout / 10)),
+        error=partial(ProviderFailed, code="resource_unavailable"),
+        hint="add fallbacks of the same architecture to the target's alternatives:"
+        " [{location: fsn1}, {server_type: cax21}], then --resume",
+    )
 
 
 def _is_not_offered(error: ProviderFailed) -> bool:

@@ -76,7 +76,7 @@ def test_restarting_api_is_awaited() -> None:
     """Restarting the only k3s server takes the API down for half a minute."""
     api = FakeKube()
     api.silent = 10
-    found = wait_for_instance(cast("KubeClient", api), MAIN, "primary", pause=lambda _: None)
+    found = wait_for_instance(cast("KubeClient", api), MAIN, "primary")
     assert found == PostgresInstance(MAIN, "main-db-1", "primary", "containerd://main-db-1")
 
 
