@@ -13,7 +13,7 @@ import os
 import re
 import urllib.request
 from collections.abc import Collection
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from docker import DockerClient
@@ -22,7 +22,7 @@ from ruamel.yaml import YAML
 
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.progress import Reporter
-from drkit.common.state import write_durably
+from drkit.common.state_files import StateFile
 from drkit_lab.generated_files import LabFiles
 from drkit_lab.packages import KUBERNETES_VERSION
 from drkit_lab.stand_in_policy import check_stand_in_allowed
@@ -214,21 +214,23 @@ def choose_components(engine: DockerClient, files: LabFiles, reporter: Reporter)
         PreflightFailed: the user's operator is incomplete or unreadable, or a stand-in is not allowed.
     """
     custom = operator_from_environment()
-    path = files.directory / _COMPONENTS_FILE
-    if not path.exists():
+    recorded = _components_file(files).read()
+    if recorded is None:
         operator = custom or _pull_operator(engine, reporter)
         return WorkloadComponents(operator=operator, traefik=pull(engine, TRAEFIK, reporter))
-    recorded = json.loads(path.read_text(encoding="utf-8"))
-    operator = RealOperator(**recorded["operator"]) if recorded["operator"] else None
-    for release, chosen in ((CNPG, custom or operator), (TRAEFIK, recorded["traefik"])):
+    for release, chosen in ((CNPG, custom or recorded.operator), (TRAEFIK, recorded.traefik)):
         if chosen is None:
             check_stand_in_allowed(release.name, "the lab was created with it")
-    return WorkloadComponents(operator=custom or operator, traefik=recorded["traefik"])
+    return WorkloadComponents(operator=custom or recorded.operator, traefik=recorded.traefik)
 
 
 def record_components(files: LabFiles, components: WorkloadComponents) -> None:
     """Record the choice; call this before anything is deployed."""
-    write_durably(files.directory / _COMPONENTS_FILE, json.dumps(asdict(components)))
+    _components_file(files).write(components)
+
+
+def _components_file(files: LabFiles) -> StateFile[WorkloadComponents | None]:
+    return StateFile(files.directory / _COMPONENTS_FILE, WorkloadComponents, default=None)
 
 
 def _pull_operator(engine: DockerClient, reporter: Reporter) -> RealOperator | None:

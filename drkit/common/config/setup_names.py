@@ -7,7 +7,6 @@ copies of one setup, and share the records on purpose.
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,18 +14,19 @@ from drkit.common import state
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError
+from drkit.common.state_files import StateFile
 
 
 def find_name_owner(name: str, *, besides: Path) -> tuple[Path, Config] | None:
     """Return the other configuration that owns ``name``, unless it was removed or has another name now."""
-    owner = state.read_strings(_owners_file()).get(name)
-    if owner is None or Path(owner) == besides.resolve():
+    owner = _owners_file().read().get(name)
+    if owner is None or owner == besides.resolve():
         return None
     try:
-        config = load_config(Path(owner))
+        config = load_config(owner)
     except ConfigurationError:
         return None
-    return (Path(owner), config) if config.cluster.name == name else None
+    return (owner, config) if config.cluster.name == name else None
 
 
 def require_own_name(config: Config, file: Path, *, claim: bool = False) -> None:
@@ -41,14 +41,14 @@ def require_own_name(config: Config, file: Path, *, claim: bool = False) -> None
             )
     elif claim:
         with suppress(OSError):  # a full disk must not stop a backup here
-            owners = state.read_strings(_owners_file())
-            if owners.get(name) != str(file.resolve()):
-                state.write_durably(_owners_file(), json.dumps(owners | {name: str(file.resolve())}))
+            owners = _owners_file().read()
+            if owners.get(name) != file.resolve():
+                _owners_file().write(owners | {name: file.resolve()})
 
 
 def _vault_urls(config: Config) -> set[str]:
     return {vault.url for vault in config.vaults.values()}
 
 
-def _owners_file() -> Path:
-    return state.state_dir() / "setups.json"
+def _owners_file() -> StateFile[dict[str, Path]]:
+    return StateFile(state.state_dir() / "setups.json", dict[str, Path], default={})
