@@ -101,7 +101,7 @@ def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryA
     writes = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
     assert writes == {f"POST {cluster_checks.ACCESS_REVIEW_PATH}"}
     # Scripts rely on these keys.
-    assert {"name", "ok", "message", "hint", "exit_code"} <= set(checks["cluster API"])
+    assert {"subject", "severity", "message", "hint"} <= set(checks["cluster API"])
 
 
 @AS_ROOT
