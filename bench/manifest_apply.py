@@ -9,7 +9,6 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import cast
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
@@ -19,9 +18,9 @@ from bench.labs import temporary_control_plane
 from bench.meter import Measurement, Program
 from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
-from drkit.common.source_details import SourceDetails
 from drkit.sources.objects import read_export
 from drkit.sources.objects.apply_order import TypedObject
+from drkit.sources.objects.details import ExportDetails
 from drkit_lab.control_plane import ControlPlane
 
 APPLY, MANY, FIFTH = "apply", "apply of many", "apply of a fifth"
@@ -44,10 +43,16 @@ class _ExportFiles:
         self.lines, self.fifth = directory / "lines", directory / "fifth.json"
         with temporary_control_plane() as plane:
             ConfigMapGenerator(plane.access).fill(range(count))
-            details = cast("SourceDetails", export(plane.access, self.archive))
+            details = export(plane.access, self.archive)
         self.details.write_text(json.dumps(details), encoding="utf-8")
         with self.archive.open("rb") as archive:
-            self._write(list(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))))
+            self._write(
+                list(
+                    read_export.restorable_objects(
+                        read_export.read_raw_objects(archive.read, ExportDetails.model_validate(details))
+                    )
+                )
+            )
 
     def _write(self, exported: Sequence[TypedObject]) -> None:
         namespaces = [(kind, obj) for kind, obj in exported if obj["metadata"]["name"].startswith(_NAMESPACE_PREFIX)]

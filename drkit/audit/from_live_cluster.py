@@ -43,8 +43,8 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
-from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.vault.points.descriptor import Descriptor

@@ -30,8 +30,10 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import NoSuchPoint
 from drkit.common.tar import EntryType, read_tar
+from drkit.sources.k3s import cluster_topology
 from drkit.sources.objects import read_export
-from drkit.vault.points import archive_reader, catalog
+from drkit.sources.objects.details import ExportDetails
+from drkit.vault.points import catalog
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -104,7 +106,7 @@ def _snapshot_from_sources(point: Point, sources: list[SourceEntry], vaults: Map
     )
     snapshot = _with_server_certificates(_with_secret_facts(snapshot, secrets), vaults, sources)
     if "topology" in stored:
-        snapshot = replace(snapshot, topology=archive_reader.read_topology(vaults, stored["topology"]))
+        snapshot = replace(snapshot, topology=cluster_topology.read_topology(vaults, stored["topology"]))
     if not snapshot.topology.get("hetzner"):
         snapshot = snapshot.with_unknown([PROVIDER, BALANCER], "the topology of this point has no provider data")
     datastore: object = stored["datastore"].details.get("datastore", "") if "datastore" in stored else ""
@@ -119,7 +121,7 @@ def _read_objects(
     by_kind: dict[str, list[Object]] = {}
     secrets: dict[tuple[str, str], Object] = {}
     with open_checked(vaults[source.vault], source) as reader:
-        for resource, obj in read_export.read_raw_objects(reader.read, source.details):
+        for resource, obj in read_export.read_raw_objects(reader.read, ExportDetails.of(source)):
             if qualified_kind(resource) in KINDS:
                 by_kind.setdefault(qualified_kind(resource), []).append(obj)
             elif qualified_kind(resource) == "secrets":

@@ -26,10 +26,11 @@ from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, Interrupted
 from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
-from drkit.sources.from_config import configured_sources, require_source_vaults
+from drkit.sources.kinds import discover_sources
 from drkit.sources.volumes.volume_claims import UncoveredVolume
 from drkit.sources.volumes.volume_source import find_uncovered_volumes
 from drkit.steps.source import Source
+from drkit.steps.source_discovery import start_discovery
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry
@@ -337,7 +338,7 @@ def build_backup_request(config: Config, scope: str | None, *, part_of: str = ""
     Raises:
         ConfigurationError: the scope has no configured sources, or a source's vault or secret is missing.
     """
-    available = configured_sources(config)
+    available = discover_sources(start_discovery(config))
     selected = tuple(source for source in available if scope in (None, backup_group(source.kind), source.kind))
     if not selected and not (scope == DATABASES and config.cluster.kubeconfig is not None):
         requirement, hint = _REQUIREMENTS[scope or DATABASES]
@@ -348,3 +349,14 @@ def build_backup_request(config: Config, scope: str | None, *, part_of: str = ""
         # A namespaced account cannot list volumes. The cluster backup reports uncovered volumes anyway.
         warnings = []
     return BackupRequest(sources=selected, volumes=volumes, warnings=warnings, part_of=part_of)
+
+
+def require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
+    """Raise ``ConfigurationError`` if a source uses a vault that is not configured."""
+    for source in selected:
+        for vault in source.vaults:
+            if vault not in config.vaults:
+                raise ConfigurationError(
+                    f"vaults: {vault} is missing, but {source.name} is backed up to it",
+                    f"add vaults: {{{vault}: {{url: …, passphrase: …}}}}",
+                )

@@ -15,12 +15,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Protocol, cast
+from typing import Any, Protocol
 
 from drkit.common import process
 from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import DrkitError, SourceFailed
-from drkit.common.source_details import SourceDetails
 from drkit.steps.source import Source, SourceStream
 from drkit.vault.vault import STALL_SECONDS
 
@@ -41,7 +40,7 @@ class SmallSource:
 
     source: Source
     content: bytes
-    details: SourceDetails
+    details: dict[str, Any]
     started: str
     ended: str
 
@@ -135,7 +134,7 @@ class SourceOpener:
             self._prepare(source, large=large)
             if not large:
                 stream.finish()
-                details, ended = cast("SourceDetails", stream.details()), format_timestamp(self._clock.now())
+                details, ended = stream.details(), format_timestamp(self._clock.now())
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
             return LargeSource(
                 source=source,

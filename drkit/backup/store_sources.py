@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from threading import Lock
-from typing import cast
+from typing import Any
 
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.common import process
@@ -35,7 +35,6 @@ from drkit.common.errors import (
     VaultFull,
 )
 from drkit.common.progress import Reporter, Task
-from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.steps.source import Source
 from drkit.vault.local_state import missing_repository_error
@@ -203,7 +202,7 @@ class VaultWriter:
                 name, large.stream, file_name=source.file_name, head=large.head, progress=progress
             )
             self.archives.append(name)
-            details = cast("SourceDetails", large.stream.details())
+            details = large.stream.details()
         return replace(
             self._describe(source, details, large.started, format_timestamp(self._clock.now())),
             archive=name,
@@ -252,7 +251,7 @@ class VaultWriter:
             task.update(sum(map(len, files.values())))
         return stored
 
-    def _describe(self, source: Source, details: SourceDetails, started: str, ended: str) -> SourceEntry:
+    def _describe(self, source: Source, details: dict[str, Any], started: str, ended: str) -> SourceEntry:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
         warnings = list(details.get("warnings", ()))
         offset = details.get("clock_offset_seconds")
@@ -284,7 +283,7 @@ def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
     return [*shares, total - sum(shares)]
 
 
-def _describe_unreadable(details: SourceDetails) -> str:
+def _describe_unreadable(details: dict[str, Any]) -> str:
     """Return the error message of a partial source, or an empty string for a complete one."""
     unreadable: Mapping[str, str] = details.get("unreadable") or {}
     by_reason: dict[str, list[str]] = {}

@@ -6,19 +6,11 @@ import json
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 
 from drkit.backup import verify_results
-from drkit.backup.verify_deep import (
-    DEFAULT_MAJOR,
-    ContentReport,
-    dumps_from_same_server,
-    is_role_dump,
-    restore_to_scratch,
-    verify_contents,
-)
 from drkit.backup.verify_results import VerifyResult, VerifyResults
 from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
@@ -26,14 +18,13 @@ from drkit.common.clock import Clock, format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
-from drkit.common.progress import Reporter, Task
+from drkit.common.progress import Reporter
 from drkit.common.streams import MemoryStream
-from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.scratch import start
-from drkit.sources.postgres.scratch.server import ScratchServer
+from drkit.sources.kinds import kind_of
 from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.steps.source_kind import VerifyCall
 from drkit.vault.points import archive_names, signing
-from drkit.vault.points.archive_reader import discard, stream_archive
+from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog, cache_comment, open_descriptor, read_catalog, read_descriptor_text
 from drkit.vault.points.descriptor import (
     CHECKSUMS,
@@ -368,54 +359,28 @@ class VerifyRun:
         for copy in choice.point.usable(copies):
             damaged_copies, label = len(self.findings.problems) - before, descriptor.label(copy)
             with (
-                self._scratch_server(copy, descriptor) as scratch,
                 self._track_read(choice.point, copy, label) as messages,
-                self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {label}") as task,
+                self._reporter.task(
+                    f"{'restoring' if kind_of(copy).restores_to_verify else 'opening'} {label}"
+                ) as task,
             ):
-                if scratch is None:
-                    messages.extend(self._check_contents(copy, api, task))
-                else:
-                    report = restore_to_scratch(self._vaults[copy.vault], copy, scratch, task)
-                    messages.extend(self._show_report(report))
-                    if report.refused:
-                        self.findings.refused[label] = report.refused
+                call = VerifyCall(
+                    entry=copy,
+                    descriptor=descriptor,
+                    vault=self._vaults[copy.vault],
+                    config=self._config,
+                    reporter=self._reporter,
+                    task=task,
+                    api=api,
+                )
+                found = list(kind_of(copy).verify(call))
+                messages.extend(finding.message for finding in found if finding.is_failure)
+                if refused := tuple(finding.message for finding in found if not finding.is_failure):
+                    self.findings.refused[label] = refused
             if self._intact.get(copy.location) is not False:
                 self._tolerated_problems += damaged_copies
                 return None if label in self.findings.refused else copy
         return None
-
-    def _scratch_server(
-        self, source: SourceEntry, descriptor: Descriptor
-    ) -> AbstractContextManager[ScratchServer | None]:
-        """Start a server for this source alone, if it needs one: a dump can take its server over."""
-        postgresql = self._config.postgresql
-        if "dump_format" in source.details:  # k3s's own datastore may be a database too
-            major = programs.client_major(source.details)  # older programs cannot read the dump
-        elif is_role_dump(source):
-            majors = [
-                programs.client_major(dump.details) for dump in dumps_from_same_server(source, descriptor.sources)
-            ]
-            major = max(majors or programs.installed_server_versions(postgresql.bin_dirs), default=DEFAULT_MAJOR)
-        else:
-            return nullcontext()
-        extensions = source.details.get("versions", {}).get("extensions", ())
-        return start.start_for_extensions(major, postgresql, self._config.staging, self._reporter, extensions)
-
-    def _check_contents(self, source: SourceEntry, api: KubeApi | None, task: Task) -> Sequence[str]:
-        vault = self._vaults[source.vault]
-        report = verify_contents(vault, source, api)
-        if report is None:
-            stream_archive(vault, source, discard, task)
-            return ()
-        return self._show_report(report)
-
-    def _show_report(self, report: ContentReport) -> Sequence[str]:
-        """Show a report's warnings and notes, and return its problems."""
-        for warning in report.warnings:
-            self._reporter.warn(warning)
-        for note in report.notes:
-            self._reporter.note(note)
-        return report.problems
 
     def _store_verification(
         self, point: Point, level: str, verified: Iterable[SourceEntry], vaults: Iterable[str]

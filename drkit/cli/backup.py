@@ -112,19 +112,21 @@ def back_up(
 
 @contextmanager
 def _read_only(config: Config, progress: Reporter) -> Iterator[None]:
-    from drkit.sources.from_config import configured_sources
+    from drkit.sources.kinds import discover_sources
     from drkit.sources.postgres.final_backup import read_only
+    from drkit.steps.source_discovery import start_discovery
 
-    with read_only(configured_sources(config)):
+    with read_only(discover_sources(start_discovery(config))):
         yield
     progress.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
 
 
 def _reopen(config: Config, *, as_json: bool) -> None:
-    from drkit.sources.from_config import configured_sources
+    from drkit.sources.kinds import discover_sources
     from drkit.sources.postgres.final_backup import reopen
+    from drkit.steps.source_discovery import start_discovery
 
-    names = reopen(configured_sources(config))
+    names = reopen(discover_sources(start_discovery(config)))
     if as_json:
         show_json({"reopened": names})
     else:

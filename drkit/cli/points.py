@@ -25,9 +25,9 @@ from drkit.cli.common import (
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
+    from drkit.steps.source_kind import PointDifference
     from drkit.vault.points.catalog import Catalog
     from drkit.vault.points.descriptor import Descriptor, Verification
-    from drkit.vault.points.diff import PointDifference
     from drkit.vault.points.point import Point, SourceCopies
     from drkit.vault.site import Site
 
@@ -214,9 +214,9 @@ def diff(
 
     Compares objects and their fields, tables and row counts, versions and servers.
     """
+    from drkit.backup.diff_points import diff_archives, diff_descriptors
     from drkit.common.errors import NoSuchPoint
     from drkit.vault.points.catalog import open_descriptor
-    from drkit.vault.points.diff import diff_archives, diff_descriptors
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
@@ -238,7 +238,7 @@ def diff(
             *diff_archives(copies[0], copies[1], site.vaults, progress.warn),
         )
     if as_json:
-        show_json({"old": earlier.id, "new": later.id, "changes": [change.as_json() for change in changes]})
+        show_json({"old": earlier.id, "new": later.id, "changes": changes})
         return
     print_line(f"{earlier.id} → {later.id}")
     if not changes:
@@ -344,7 +344,7 @@ def list_files(
     """List the files in the backup of a volume."""
     from drkit.common.clock import format_timestamp
     from drkit.sources.volumes.volume_archive import printable_name
-    from drkit.vault.points.archive_reader import is_within, list_volume_files, parse_volume_paths
+    from drkit.sources.volumes.volume_files import is_within, list_volume_files, parse_volume_paths
     from drkit.vault.site import open_site
 
     paths, site = parse_volume_paths([path]), open_site(config_file)

@@ -136,7 +136,7 @@ def restore(
     from drkit.cli import restore_options
     from drkit.common.config.loader import find_config, load_config
     from drkit.restore.request import RestoreRequest
-    from drkit.vault.points.archive_reader import parse_volume_paths
+    from drkit.sources.volumes.volume_files import parse_volume_paths
     from drkit.vault.site import open_site
 
     request = RestoreRequest(

@@ -39,10 +39,10 @@ from drkit.restore.report_output import report_path, save_report
 from drkit.restore.request import LATEST, RestoreRequest
 from drkit.restore.restore_report import RestoreReport
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
-from drkit.sources.from_config import read_dsn
 from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes
 from drkit.sources.postgres.client.connection import APPLICATION_NAME
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore
 from drkit.sources.postgres.restore.database_plan import match_database, owner_code_warnings
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin

@@ -29,6 +29,7 @@ from drkit.cluster.declared_patches import (
 )
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
+from drkit.cluster.kube.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
@@ -39,7 +40,6 @@ from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.yaml_writer import dump_yaml
-from drkit.sources.objects.restorable import strip_generated_fields
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.client import HttpApi

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.common.clock import Clock
 from drkit.common.config.model import Config
 from drkit.common.progress import Reporter
-from drkit.common.source_details import SourceDetails
 from drkit.restore.plan import cluster_plan
 from drkit.sources.postgres.client.connection import Dsn
 from drkit.steps.step_graph import DatabaseDetails, RestorePlan
@@ -58,7 +58,7 @@ def parse_cluster_name(text: str) -> PostgresCluster:
     return PostgresCluster(namespace, name)
 
 
-def planned_databases(context: RestoreContext, postgres: PostgresCluster) -> dict[str, SourceDetails]:
+def planned_databases(context: RestoreContext, postgres: PostgresCluster) -> dict[str, dict[str, Any]]:
     """Return the descriptor details of the databases that the plan restores into a cluster, by name."""
     loads = context.plan.details_of(f"{cluster_plan.POD_PREFIX}load", DatabaseDetails)
     return {load.database: context.sources[load.source].details for load in loads if load.cluster == str(postgres)}

@@ -18,8 +18,10 @@ from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import Reporter, Task
 from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput
 from drkit.sources.objects import partial_manifests, read_export
+from drkit.sources.objects.details import ExportDetails
+from drkit.sources.volumes.volume_files import ArchiveSubset, list_volume_files
 from drkit.vault.points import archive_names
-from drkit.vault.points.archive_reader import ArchiveSubset, list_volume_files, open_checked, stream_archive
+from drkit.vault.points.archive_reader import open_checked, stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.vault import Vault
@@ -112,7 +114,7 @@ def _extract_manifests(
 ) -> None:
     earlier = partial_manifests.earlier_files(vaults, source, warn)
     with open_checked(vaults[source.vault], source) as reader:
-        read_export.extract_export(reader.read, source.details, path, earlier)
+        read_export.extract_export(reader.read, ExportDetails.of(source), path, earlier)
 
 
 @contextmanager

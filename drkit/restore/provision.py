@@ -28,12 +28,12 @@ from drkit.restore.context import RestoreContext
 from drkit.restore.fencing import Fence
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, SERVER, SSH
+from drkit.sources.k3s import cluster_topology, details
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import NewNode, ip_family
 from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes, server_from_result, server_to_result
 from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import NodeDetails, ReattachDetails, RestorePlan, Role
-from drkit.vault.points import archive_reader
 
 BOOT_SECONDS = 600.0
 """How long a running server may take to accept SSH and get its private address."""
@@ -346,7 +346,7 @@ def load_infrastructure(context: RestoreContext, machines: TargetMachines, resto
         VerificationFailed: the topology does not match its checksum.
     """
     name = context.plan.target
-    topology = archive_reader.read_topology(context.vaults, context.sources.get(archive_reader.TOPOLOGY))
+    topology = cluster_topology.read_topology(context.vaults, context.sources.get(details.TOPOLOGY))
     desired = resources_for_plan(
         context.plan, context.config.targets[name], topology, restore_id, machines.public_keys()
     )

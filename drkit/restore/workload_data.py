@@ -30,6 +30,7 @@ from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.restore.restore_report import COMPARED, UNVERIFIED
+from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
 from drkit.sources.k3s.restore.cluster_api import AdminApi
 from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors
@@ -296,7 +297,7 @@ class CommandSteps:
         with pod.replace_data(
             lambda write: stream_archive(self._context.vaults[source.vault], source, write, call.task),
             size=source.size,
-            details=source.details,
+            details=CommandDetails.of(source),
             save=save,
         ) as warnings:
             for warning in warnings:

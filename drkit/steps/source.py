@@ -1,11 +1,53 @@
-"""The interface between a backup source and the backup run."""
+"""A source as the backup sees it: a stream of bytes, and the details that describe them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol, Self
+
+from drkit.common.errors import VerificationFailed
+from drkit.common.values import Value
+from drkit.vault.points.descriptor import SourceEntry
+
+
+class Details(Value):
+    """What a recovery point records about a source, for verification and restore. Each kind adds its own fields.
+
+    Every field has a default, because the entry of a failed source has no details.
+    """
+
+    shown: ClassVar[tuple[str, ...]] = ()
+    """The kind's fields that may leave the vault unencrypted, as ``FIELD`` or ``FIELD.KEY``."""
+
+    warnings: list[str] = []
+    unreadable: dict[str, str] = {}
+    """The items that are missing from a partial source, with the reasons."""
+
+    @classmethod
+    def of(cls, entry: SourceEntry) -> Self:
+        """Return the details of a descriptor's entry, or raise ``VerificationFailed``."""
+        try:
+            return cls.model_validate(entry.details)
+        except ValueError as error:
+            raise VerificationFailed(f"the details of {entry.name} are malformed") from error
+
+    def document(self) -> dict[str, Any]:
+        """Return the fields that were set, for ``SourceEntry.details``."""
+        return self.model_dump(exclude_unset=True)
+
+    @classmethod
+    def public_part(cls, document: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what ``shown`` allows of a document."""
+        public: dict[str, Any] = {}
+        for path in ("warnings", "unreadable", *cls.shown):
+            name, _, key = path.partition(".")
+            if name in document and not key:
+                public[name] = document[name]
+            elif key in (document.get(name) or ()):
+                public.setdefault(name, {})[key] = document[name][key]
+        return public
 
 
 class SourceStream(Protocol):
@@ -20,10 +62,7 @@ class SourceStream(Protocol):
         ...
 
     def details(self) -> dict[str, Any]:
-        """Return the source's metadata for the descriptor. Valid after ``finish``.
-
-        A non-empty ``unreadable`` entry (the items, with reasons) marks the source as partial.
-        """
+        """Return the source's ``Details`` as a document. Valid after ``finish``."""
         ...
 
 
@@ -54,7 +93,7 @@ class Source(Protocol):
 
     @property
     def kind(self) -> str:
-        """The kind by which ``--only`` and ``drkit backup`` select, such as ``database``."""
+        """The name of its ``SourceKind``, such as ``database``."""
         ...
 
     @property

@@ -23,8 +23,8 @@ from drkit.audit.from_live_cluster import collect_objects
 from drkit.audit.rules.rule import Finding
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
 from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.object_diff import REMOVED, diff_objects
 from drkit.common.config.patch_section import ObjectPatch
-from drkit.sources.objects.object_diff import REMOVED, diff_objects
 from drkit_lab import cnpg
 from drkit_lab.releases import MANIFEST_VARIABLE
 from tests.support.audit.cluster_changes import Case, add_objects, config_map, deployment

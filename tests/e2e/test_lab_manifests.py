@@ -14,11 +14,11 @@ import pytest
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
+from drkit.cluster.kube.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects import apply_order
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.export import manifest_path
-from drkit.sources.objects.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.kube import sample_objects

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects import restorable
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.restore.apply import ObjectsRefused, apply
 from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects

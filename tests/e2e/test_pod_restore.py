@@ -10,7 +10,6 @@ from typing import Any, Self
 import pytest
 
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.dsn_databases import open_dump
@@ -154,7 +153,7 @@ def test_non_empty_database_is_refused(local_pod: LocalPod, database: Callable[.
     ],
 )
 def test_preflight_refuses_an_unsuitable_server_or_dump_format(
-    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: SourceDetails, message: str
+    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: dict[str, Any], message: str
 ) -> None:
     restore = prepare_restore(local_pod, small_database, absent_database())
     restore.entry = replace(restore.entry, details={**restore.entry.details, **changed})

@@ -18,7 +18,7 @@ from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.restore.request import RestoreRequest
-from drkit.sources.from_config import configured_sources
+from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
@@ -26,6 +26,7 @@ from drkit.sources.postgres.wal import wal_archiver, wal_maintenance
 from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog
 from drkit_lab import packages
@@ -119,7 +120,7 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
 def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: Shop, write: str) -> None:
     with (
         pytest.raises(BackupFailed, match="not final"),
-        final_backup.read_only(configured_sources(shop.archive.config)),
+        final_backup.read_only(discover_sources(start_discovery(shop.archive.config))),
     ):
         shop.sql("begin read write", write, "commit")
     shop.write("open again")
@@ -127,7 +128,7 @@ def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: S
 
 def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> None:
     shop.sql("alter role current_user set default_transaction_read_only = on")
-    with final_backup.read_only(configured_sources(shop.archive.config)):
+    with final_backup.read_only(discover_sources(start_discovery(shop.archive.config))):
         pass
     shop.sql("begin read write", "alter role current_user reset default_transaction_read_only", "commit")
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
@@ -136,7 +137,7 @@ def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> Non
 
 def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: Shop) -> None:
     shop.sql("alter database shop set default_transaction_read_only = on")
-    with final_backup.read_only(sources := configured_sources(shop.archive.config)):
+    with final_backup.read_only(sources := discover_sources(start_discovery(shop.archive.config))):
         pass
     assert final_backup.reopen(sources) == []
     assert shop.sql("show default_transaction_read_only") == "on"
@@ -145,7 +146,10 @@ def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: 
 @pytest.mark.parametrize("scope", ["role postgres", "role postgres in database shop", "database shop", "role all"])
 def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Shop, scope: str) -> None:
     shop.sql(f"alter {scope} set default_transaction_read_only = off")
-    settings, sources = "select array_agg(s::text) from pg_db_role_setting s", configured_sources(shop.archive.config)
+    settings, sources = (
+        "select array_agg(s::text) from pg_db_role_setting s",
+        discover_sources(start_discovery(shop.archive.config)),
+    )
     before, properties = shop.sql(settings), shop.dump_details()["properties"]
     for _ in range(2):
         with final_backup.read_only(sources):

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from docker import DockerClient
 
-from drkit.backup.verify_deep import ContentReport
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client import programs
 from drkit_lab.docker_engine import LABEL
@@ -21,6 +20,7 @@ from drkit_lab.postgres import LabPostgres
 from tests.support.lab.docker_containers import labeled_container
 from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres.dump_routes import CaseServer, back_up, verify_deep
+from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow]

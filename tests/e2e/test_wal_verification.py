@@ -6,13 +6,13 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from drkit.common.errors import VerificationFailed
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.database_access import PsycopgSession
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.scratch.server import unpack_base_backup
 from drkit.sources.postgres.wal import wal_recovery
 from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, recovery_windows
@@ -45,7 +45,7 @@ def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop
             recover(shop.archive, recovery_windows(shop.records())[0], at) as server,
             closing(PsycopgSession(server.scratch.dsn("shop").connect())) as session,
         ):
-            assert compare_with_dump(session, cast("SourceDetails", details)) == expected
+            assert compare_with_dump(session, DumpDetails.model_validate(details)) == expected
 
 
 def _archive_writes(shop: Shop, notes: str) -> list[datetime]:

@@ -169,7 +169,7 @@ def _back_up(access: DumpSource, *, content: bool) -> dict[str, Any]:
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
-        return dict(running.facts().fingerprint["tables"])
+        return dict(running.details()["fingerprint"]["tables"])
 
 
 def test_trap_springs_in_an_ordinary_session(attacker: Attacker, postgres: LabPostgres) -> None:
@@ -272,7 +272,7 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
-        digest = running.facts().fingerprint["materialized_views"]["public.stored"]
+        digest = running.details()["fingerprint"]["materialized_views"]["public.stored"]
     assert (digest is None) == ("archivist" in running.access.display_name)
     assert attacker.triggered_traps() == []
 

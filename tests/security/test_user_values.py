@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.client import connect
-from drkit.common.disclosure.command_output import public_command_output
+from drkit.cluster.kube.object_diff import diff_objects
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
-from drkit.common.disclosure.sql_text import public_messages, public_statement
 from drkit.common.errors import KubeRefused, SourceFailed
-from drkit.sources.objects.object_diff import diff_objects
+from drkit.sources.commands.command_output import public_command_output
 from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.client.sql_text import public_messages, public_statement
 from tests.support import builders
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api

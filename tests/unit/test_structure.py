@@ -31,11 +31,12 @@ def test_public_class_names_are_unique() -> None:
 
 
 def test_file_names_are_unique() -> None:
-    """Only a command in ``cli/`` shares its name with a module elsewhere: the user types that name."""
+    """The exceptions are a command in ``cli/``, whose name the user types, and the files that each kind has."""
     files = defaultdict(list)
     for path in map(Path, SOURCES):
         is_command = path.parent.name == "cli" and "\ndef add_to(" in SOURCES[str(path)]
-        if not path.name.startswith("__") and not is_command:
+        is_of_a_kind = path.parent.parent.name == "sources" and path.name in {"kind.py", "details.py"}
+        if not (path.name.startswith("__") or is_command or is_of_a_kind):
             files[path.name].append(str(path))
     assert "main.py" in files
     assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}

@@ -8,8 +8,8 @@ from typing import Final
 from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
 from drkit.cluster.declared_patches import CONFLICT, REFUSED, PatchResult, select_drifted
+from drkit.cluster.kube.object_diff import ADDED
 from drkit.common.text_format import join_truncated
-from drkit.sources.objects.object_diff import ADDED
 
 _RUNBOOK: Final = runbook_path("patches")
 _MAX_FIELDS_SHOWN: Final = 3

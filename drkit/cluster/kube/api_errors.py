@@ -7,8 +7,8 @@ from http import HTTPStatus
 from typing import Final
 
 from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.object_diff import REMOVED, diff_objects
 from drkit.common.errors import KubeRefused
-from drkit.sources.objects.object_diff import REMOVED, diff_objects
 
 DENIALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
 """The statuses with which validation and admission control refuse an object."""

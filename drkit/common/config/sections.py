@@ -97,6 +97,11 @@ class ClusterConfig(Model):
     vaults: VaultNames = [CLUSTER]
     """Vaults for the datastore, server files, manifests and topology."""
 
+    @property
+    def is_configured(self) -> bool:
+        """Whether drkit has access to a cluster, through its API or its servers."""
+        return self.kubeconfig is not None or bool(self.servers)
+
 
 class RetentionPolicy(Model):
     """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""

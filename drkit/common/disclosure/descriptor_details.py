@@ -22,7 +22,7 @@ _PUBLIC_BELOW = {
 
 
 def public_details(details: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the listed keys of ``SourceDetails``. Settings, comments and commands are not among them."""
+    """Return the listed keys of ``dict[str, Any]``. Settings, comments and commands are not among them."""
     public = {key: value for key, value in details.items() if key in _PUBLIC}
     for key, names in _PUBLIC_BELOW.items():
         if key in details:

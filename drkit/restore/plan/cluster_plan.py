@@ -25,7 +25,7 @@ from drkit.restore.plan.rebuild_spec import (
     RebuildSpec,
 )
 from drkit.restore.request import FROM_BACKUP
-from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps.executor import ConcurrencyGroup
 from drkit.steps.step_graph import (

@@ -15,11 +15,12 @@ from drkit.providers import factory
 from drkit.restore.plan import cluster_plan, resolve_spec
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, choose_mode
 from drkit.restore.request import LATEST, RestoreRequest
+from drkit.sources.k3s.cluster_topology import read_topology
+from drkit.sources.k3s.details import TOPOLOGY
 from drkit.sources.objects import partial_manifests
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps.step_graph import RestorePlan
 from drkit.vault.points import selection
-from drkit.vault.points.archive_reader import TOPOLOGY, read_topology
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings

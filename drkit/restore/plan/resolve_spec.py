@@ -32,7 +32,7 @@ from drkit.restore.plan.rebuild_spec import (
     old_node_names,
 )
 from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.postgres.restore import database_plan
 

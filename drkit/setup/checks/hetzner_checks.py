@@ -25,9 +25,10 @@ from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.restore.plan.rebuild_spec import assign_old_nodes
 from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
+from drkit.sources.k3s import cluster_topology, details
 from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults
-from drkit.vault.points import archive_reader, catalog, signing
+from drkit.vault.points import catalog, signing
 
 _AVAILABILITY_TIMEOUT = 300.0
 
@@ -63,8 +64,8 @@ class _NewestTopology:
         listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
         for point in listing.points:
             for source in point.complete_sources:
-                if source.name == archive_reader.TOPOLOGY:
-                    return archive_reader.read_topology(vaults, source)
+                if source.name == details.TOPOLOGY:
+                    return cluster_topology.read_topology(vaults, source)
         if listing.problems:
             raise listing.problems[0]
         return {}

@@ -24,8 +24,8 @@ from drkit.restore.old_cluster import check_health_url
 from drkit.service.monitor import prometheus
 from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.setup.discover import probe_url
-from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.scratch import container, sandbox_command
 from drkit.sources.postgres.wal.wal_recovery import require_architecture
 from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams

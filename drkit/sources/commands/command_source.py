@@ -12,6 +12,7 @@ from drkit.cluster.kube.api import KubeClient, Object, list_if_served
 from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import FilteredStream
+from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import OPLOG, PRESETS
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.volumes.volume_claims import Claim
@@ -41,13 +42,13 @@ class CommandSource:
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         pod = find_workload_pod(self.api, self.entry)
-        facts = {
-            "entry": self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
-            "image": pod.container["image"],
-            "claims": pod.claims(),
-            "services": self._services(pod.pod),
-            "unit": pod.preset.unit,
-        }
+        facts = CommandDetails(
+            entry=self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
+            image=pod.container["image"],
+            claims=pod.claims(),
+            services=self._services(pod.pod),
+            unit=pod.preset.unit,
+        )
         room = pod.free_bytes()
         with pod.dump() as stream:
             yield _DumpStream(stream, facts, self.name, room)
@@ -71,7 +72,7 @@ class CommandSource:
 @dataclass(frozen=True)
 class _DumpStream:
     stream: FilteredStream
-    facts: dict[str, Any]
+    facts: CommandDetails
     name: str
     room: int | None
 
@@ -80,10 +81,12 @@ class _DumpStream:
 
     def finish(self) -> None:
         self.stream.finish()
-        if self.room is not None and self.stream.details()["bytes"] > self.room:
-            self.facts["warnings"] = [f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"]
 
     def details(self) -> dict[str, Any]:
         counts = dict(self.stream.details()["counts"])
-        has_oplog = self.facts["entry"].get("preset") == "mongodb" and counts.pop(OPLOG, None) is not None
-        return {**self.facts, "counts": counts, "oplog": has_oplog}
+        has_oplog = self.facts.settings.preset == "mongodb" and counts.pop(OPLOG, None) is not None
+        details = self.facts.replace(counts=counts, oplog=has_oplog)
+        if self.room is not None and self.stream.details()["bytes"] > self.room:
+            warning = f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"
+            details = details.replace(warnings=[warning])
+        return details.document()

@@ -15,10 +15,11 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
-from drkit.common.disclosure.command_output import public_command_output
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.sources.commands import presets
+from drkit.sources.commands.command_output import public_command_output
+from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import PRESETS, Preset, preset_for_image
 from drkit.sources.volumes.volume_claims import pod_claims
 
@@ -158,7 +159,7 @@ class WorkloadPod:
 
     @contextmanager
     def replace_data(
-        self, send: Callable[[Write], None], *, size: int, details: Mapping[str, Any], save: SavePolicy
+        self, send: Callable[[Write], None], *, size: int, details: CommandDetails, save: SavePolicy
     ) -> Iterator[list[str]]:
         """Load the dump that ``send`` writes, and yield warnings. Verify the result inside the block.
 
@@ -181,11 +182,11 @@ class WorkloadPod:
             running.write(b"commit\n")
             _drain_and_finish(running)
 
-    def _replace_command(self, size: int, details: Mapping[str, Any], save: SavePolicy) -> list[str]:
+    def _replace_command(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
         arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
         if self.preset.name == "mongodb":
-            databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in details["counts"]})
-            arguments = ["--oplogReplay", *databases] if details["oplog"] else databases
+            databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in details.counts})
+            arguments = ["--oplogReplay", *databases] if details.oplog else databases
         # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
         mounts = self._data_mounts() if self.preset.is_server else []
         claimed = (mount["mountPath"] for mount in mounts if mount["name"] in pod_claims(self.pod))

@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import Node
-from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.config import secrets
+from drkit.common.config.sections import ClusterConfig
+from drkit.common.errors import (
+    DrkitError,
+    SourceFailed,
+    VerificationFailed,
+)
 from drkit.common.streams import MemoryStream
 from drkit.providers.hetzner import project
+from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.volumes.volume_claims import CLAIMS, VOLUMES, find_network_volumes
 from drkit.steps.source import SourceStream
+from drkit.vault.points.archive_reader import read_json_archive, stream_archive
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 FORMAT = 1
 _MAX_WORKERS = 8
@@ -52,7 +63,7 @@ class TopologySource:
             names = {node["name"] for node in nodes} | {host.name for host in self.hosts}
             document["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, hosts))
         content = json.dumps(document, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
-        with MemoryStream(content, topology_details(document)) as stream:
+        with MemoryStream(content, topology_details(document).document()) as stream:
             yield stream
 
     def _nodes(self) -> list[dict[str, Any]]:
@@ -85,13 +96,33 @@ class TopologySource:
         return inventory.node_ip_addresses(nodes).union(*map(inventory.host_addresses, hosts.values()))
 
 
-def topology_details(document: dict[str, Any]) -> dict[str, Any]:
+def topology_details(document: dict[str, Any]) -> TopologyDetails:
     """Return the descriptor details of a topology: counts, and a warning for each unreachable host."""
     collections = document.get("hetzner", {})
     counts = {"nodes": len(document["nodes"]), "hosts": len(document["hosts"])}
-    return {
-        "counts": {**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
-        "warnings": [
-            f"topology: {name} could not be inspected: {reason}" for name, reason in document["missing"].items()
-        ],
-    }
+    return TopologyDetails(
+        counts={**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
+        warnings=[f"topology: {name} could not be inspected: {reason}" for name, reason in document["missing"].items()],
+    )
+
+
+def read_topology(vaults: Mapping[str, Vault], source: SourceEntry | None) -> dict[str, Any]:
+    """Return the backed-up topology, or an empty document if there is no such source."""
+    return {} if source is None else read_json_archive(vaults, source)
+
+
+def count_stored_resources(vault: Vault, source: SourceEntry) -> dict[str, int]:
+    """Read a topology, and return its resources by type. Raise ``VerificationFailed`` if it is damaged."""
+    blocks: list[bytes] = []
+    stream_archive(vault, source, blocks.append)
+    try:
+        return topology_details(json.loads(b"".join(blocks))).counts
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no topology") from error
+
+
+def project_reader(cluster: ClusterConfig) -> Callable[[], project.ProjectResources] | None:
+    """Return a function that reads the cluster's Hetzner project, or None without a token."""
+    if cluster.token is None:
+        return None
+    return partial(project.read_project, secrets.fetch(cluster.token, "cluster.token"), project.cloud_endpoint())

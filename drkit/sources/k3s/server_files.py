@@ -16,6 +16,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.common.tar import TarEntry
 from drkit.sources.k3s import file_archive, referenced_files
+from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.steps.source import SourceStream
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
@@ -67,16 +68,13 @@ class ServerFilesSource:
         ]
 
         def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
-            details: dict[str, Any] = {
-                "node": self.node.name,
-                "files": file_archive.repack(incoming, write, inputs.entries()),
-            }
-            if not_archived := inputs.not_archived():
-                details["not_archived"] = not_archived
-                details["warnings"] = [
-                    referenced_files.missing_file_warning(self.node.name, path) for path in not_archived
-                ]
-            return details
+            details = ServerFilesDetails(
+                node=self.node.name, files=file_archive.repack(incoming, write, inputs.entries())
+            )
+            if paths := inputs.not_archived():
+                warnings = [referenced_files.missing_file_warning(self.node.name, path) for path in paths]
+                details = details.replace(not_archived=paths, warnings=warnings)
+            return details.document()
 
         with filter_output(
             self.node.open(file_archive.archive_command(patterns, self.extra)), lambda _: repack

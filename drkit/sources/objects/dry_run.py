@@ -12,8 +12,8 @@ from typing import Final
 
 from drkit.cluster.kube.api import KubeApi, Object, Resource
 from drkit.cluster.kube.api_errors import is_apply_limitation
+from drkit.cluster.kube.restorable import strip_generated_fields, without_cluster_ip
 from drkit.common.errors import KubeRefused
-from drkit.sources.objects.restorable import strip_generated_fields, without_cluster_ip
 
 THREADS: Final = 4
 _BATCH_SIZE: Final = 64

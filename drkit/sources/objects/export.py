@@ -20,12 +20,13 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
+from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.common.yaml_writer import dump_yaml
-from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
+from drkit.sources.objects.details import ExportDetails, ExportedKind
 from drkit.sources.objects.spool import Spool, SpooledItem
 
 FORMAT: Final = 1
@@ -346,31 +347,31 @@ def build_details(
     }
     missing |= {f"{failure.kind.api_version}/{failure.kind.plural}": failure.error for failure in failed}
     removed = sorted(missing.keys() & _find_removed_apis(complete))
-    return {
-        "format": FORMAT,
-        "versions": {"kubernetes": version},
-        "kinds": {
-            kind_directory(listing.kind): {
-                "version": listing.kind.version,
-                "kind": listing.kind.kind,
-                "group": listing.kind.group,
-                "plural": listing.kind.plural,
-                "namespaced": listing.kind.namespaced,
-                "verbs": sorted(listing.kind.verbs),
-                "listed": listing.listed,
-                "objects": listing.objects,
-                "digest": listing.digest,
-                "resource_version": listing.resource_version,
-            }
+    return ExportDetails(
+        format=FORMAT,
+        versions={"kubernetes": version},
+        kinds={
+            kind_directory(listing.kind): ExportedKind(
+                version=listing.kind.version,
+                kind=listing.kind.kind,
+                group=listing.kind.group,
+                plural=listing.kind.plural,
+                namespaced=listing.kind.namespaced,
+                verbs=sorted(listing.kind.verbs),
+                listed=listing.listed,
+                objects=listing.objects,
+                digest=listing.digest,
+                resource_version=listing.resource_version,
+            )
             for listing in complete
         },
-        "unreadable": {name: reason for name, reason in missing.items() if name not in removed},
-        "warnings": [
+        unreadable={name: reason for name, reason in missing.items() if name not in removed},
+        warnings=[
             f"the API {group}/{version} is skipped: its Service no longer exists; "
             f"if you removed its add-on, run: kubectl delete apiservice {version}.{group}"
             for group, _, version in (name.partition("/") for name in removed)
         ],
-    }
+    ).document()
 
 
 def _json_line(obj: Object) -> bytes:

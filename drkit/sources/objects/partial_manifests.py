@@ -6,13 +6,14 @@ A kind may stay unreadable for weeks, and that must not make the other objects a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import TypeVar
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import EarlierExport, ExportDetails
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import Point
@@ -38,25 +39,23 @@ def select_earlier(
 
 def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceEntry:
     """Return the entry with the older exports that supply its missing kinds. ``earlier`` is newest first."""
-    newer, supplements = [source], []
+    newer, supplements = [ExportDetails.of(source)], []
     for older in earlier:
+        details = ExportDetails.of(older)
         kinds = [
             directory
-            for directory, kind in read_export.exported_kinds(older.details).items()
-            if older.details["kinds"][directory]["listed"]
-            and all(directory not in export.details["kinds"] and _has_failed(kind, export) for export in newer)
+            for directory, kind in read_export.exported_kinds(details).items()
+            if details.kinds[directory].listed
+            and all(directory not in export.kinds and _has_failed(kind, export) for export in newer)
         ]
         if kinds:
-            supplements.append({"source": asdict(older), "kinds": kinds})
-        newer.append(older)
-    return replace(source, details={**source.details, read_export.EARLIER: supplements})
+            supplements.append(EarlierExport(source=older, kinds=kinds))
+        newer.append(details)
+    return replace(source, details=newer[0].replace(earlier=supplements).document())
 
 
-def _has_failed(kind: Resource, export: SourceEntry) -> bool:
-    return any(
-        _group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")}
-        for name in export.details["unreadable"]
-    )
+def _has_failed(kind: Resource, export: ExportDetails) -> bool:
+    return any(_group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")} for name in export.unreadable)
 
 
 def _group_and_plural(name: str) -> tuple[str, str]:
@@ -67,7 +66,7 @@ def _group_and_plural(name: str) -> tuple[str, str]:
 
 def unreadable_kinds(source: SourceEntry) -> dict[str, str]:
     """Return the error of each kind that an export could not list. API groups that did not answer are not included."""
-    return {name: error for name, error in source.details.get("unreadable", {}).items() if _group_and_plural(name)[1]}
+    return {name: error for name, error in ExportDetails.of(source).unreadable.items() if _group_and_plural(name)[1]}
 
 
 def earlier_objects(
@@ -76,8 +75,12 @@ def earlier_objects(
     """Return the raw objects that older exports supply."""
 
     def read(reader: ChecksumReader, older: SourceEntry, kinds: Collection[str]) -> list[tuple[Resource, Object]]:
-        resources = {kind for name, kind in read_export.exported_kinds(older.details).items() if name in kinds}
-        return [item for item in read_export.read_raw_objects(reader.read, older.details) if item[0] in resources]
+        resources = {
+            kind for name, kind in read_export.exported_kinds(ExportDetails.of(older)).items() if name in kinds
+        }
+        return [
+            item for item in read_export.read_raw_objects(reader.read, ExportDetails.of(older)) if item[0] in resources
+        ]
 
     return _read_earlier(vaults, source, read, warn)
 
@@ -88,7 +91,9 @@ def earlier_files(
     """Return the path and content of the files that older exports supply."""
 
     def read(reader: ChecksumReader, older: SourceEntry, kinds: Collection[str]) -> list[tuple[str, list[bytes]]]:
-        files = ((path, list(chunks)) for path, chunks in read_export.read_export_files(reader.read, older.details))
+        files = (
+            (path, list(chunks)) for path, chunks in read_export.read_export_files(reader.read, ExportDetails.of(older))
+        )
         return [(path, chunks) for path, chunks in files if _kind_of_file(path) in kinds]
 
     return _read_earlier(vaults, source, read, warn)
@@ -106,8 +111,8 @@ def _read_earlier(
     warn: Callable[[str], None],
 ) -> list[_Item]:
     items: list[_Item] = []
-    for supplement in source.details.get(read_export.EARLIER, ()):
-        older, kinds = SourceEntry(**supplement["source"]), supplement["kinds"]
+    for supplement in ExportDetails.of(source).earlier:
+        older, kinds = supplement.source, supplement.kinds
         try:
             with open_checked(vaults[older.vault], older) as reader:
                 supplied = read(reader, older, kinds)

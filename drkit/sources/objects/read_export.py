@@ -10,59 +10,43 @@ import hashlib
 import json
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
 from drkit.common import state
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.common.source_details import SourceDetails
 from drkit.common.tar import EntryReader, EntryType, read_tar
 from drkit.sources.objects import export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import FORMAT
-from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
 
 MAX_OBJECT_BYTES: Final = 64 * 1024 * 1024
 """The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""
-EARLIER: Final = "earlier"
-"""The key under which a restore adds older exports to the details of a partial one."""
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_COMPONENT_LENGTH: Final = 255
 _CLUSTER_PATH_DEPTH: Final = 5
 _NAMESPACED_PATH_DEPTH: Final = 6
 
 
-def exported_kinds(details: SourceDetails) -> dict[str, Resource]:
+def exported_kinds(details: ExportDetails) -> dict[str, Resource]:
     """Return the kinds in an export, by directory.
 
     Raises:
         VerificationFailed: the details are malformed or have an unsupported format.
     """
-    if details.get("format") != FORMAT:
-        raise VerificationFailed(
-            f"the manifest export has format {details.get('format')!r}; this version reads {FORMAT}"
-        )
-    try:
-        return {path: _parse_resource(entry) for path, entry in details["kinds"].items()}
-    except (KeyError, TypeError, AttributeError) as error:
-        raise VerificationFailed("the details of the manifest export are malformed") from error
+    if details.format != FORMAT:
+        raise VerificationFailed(f"the manifest export has format {details.format}; this version reads {FORMAT}")
+    if not details.kinds:
+        raise VerificationFailed("the details of the manifest export are malformed")
+    return {path: kind.resource for path, kind in details.kinds.items()}
 
 
-def _parse_resource(entry: Mapping[str, Any]) -> Resource:
-    return Resource(
-        entry["group"],
-        entry["version"],
-        entry["plural"],
-        entry["kind"],
-        namespaced=entry["namespaced"],
-        verbs=frozenset(entry["verbs"]),
-    )
-
-
-def read_export_files(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[str, Iterator[bytes]]]:
+def read_export_files(read: Callable[[int], bytes], details: ExportDetails) -> Iterator[tuple[str, Iterator[bytes]]]:
     """Yield the path and content chunks of each file. Consume the chunks before advancing.
 
     Raises:
@@ -83,7 +67,7 @@ def read_export_files(read: Callable[[int], bytes], details: SourceDetails) -> I
     verifier.finish()
 
 
-def read_raw_objects(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[Resource, Object]]:
+def read_raw_objects(read: Callable[[int], bytes], details: ExportDetails) -> Iterator[tuple[Resource, Object]]:
     """Yield each unmodified object with its kind. Raises the same errors as ``read_export_files``."""
     verifier = _ExportVerifier(details)
     for path, content in _walk(read):
@@ -137,7 +121,7 @@ def restorable_objects(raw_objects: Iterable[tuple[Resource, Object]]) -> Iterat
 class _ExportVerifier:
     """Compares an archive with the descriptor's details."""
 
-    def __init__(self, details: SourceDetails) -> None:
+    def __init__(self, details: ExportDetails) -> None:
         self.kinds = exported_kinds(details)
         self._details = details
         self._digests = {path: hashlib.sha256() for path in self.kinds}
@@ -179,15 +163,15 @@ class _ExportVerifier:
     def check_index(self, content: bytes) -> None:
         try:
             self._index_matches = json.loads(content) == {
-                key: value for key, value in self._details.items() if key != EARLIER
+                key: value for key, value in self._details.document().items() if key != "earlier"
             }
         except (ValueError, RecursionError):
             self._index_matches = False
 
     def finish(self) -> None:
-        for kind, expected in self._details["kinds"].items():
+        for kind, expected in self._details.kinds.items():
             actual = self._files[kind], self._digests[kind].hexdigest(), self._lines[kind]
-            if actual != (expected["objects"], expected["digest"], expected["listed"]) or not self._index_matches:
+            if actual != (expected.objects, expected.digest, expected.listed) or not self._index_matches:
                 raise VerificationFailed(
                     f"the manifests of {kind} do not match the descriptor",
                     "choose another recovery point (drkit points) and check the vault: drkit verify",
@@ -200,7 +184,7 @@ def _unexpected_entry(path: str) -> VerificationFailed:
 
 def extract_export(
     read: Callable[[int], bytes],
-    details: SourceDetails,
+    details: ExportDetails,
     directory: Path,
     extra_files: Iterable[tuple[str, Iterable[bytes]]] = (),
 ) -> int:

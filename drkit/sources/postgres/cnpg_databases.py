@@ -20,7 +20,9 @@ from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed, indicates_server_loss
-from drkit.sources.postgres.dsn_databases import DumpStream, open_dump
+from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.dump import DatabaseDump
 from drkit.steps.source import Source, SourceStream
 
 _MAINTENANCE_DATABASE = "postgres"
@@ -108,7 +110,7 @@ class CnpgGlobalsSource:
         instance = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
         with _classify_errors(self.kube, instance):
             dump = PodDatabase(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE).globals()
-        details = {"passwords": dump.passwords, "digest": roles.script_digest(dump.sql)}
+        details = GlobalsDetails(passwords=dump.passwords, digest=roles.script_digest(dump.sql)).document()
         with MemoryStream(dump.sql, details) as stream:
             yield stream
 
@@ -156,7 +158,9 @@ class _InstanceStream:
         return {**self.dump.details(), "instance": {"pod": self.instance.pod, "role": self.instance.role}}
 
 
-def _watch_instance(kube: KubeClient, instance: PostgresInstance, dump: DumpStream, finished: threading.Event) -> None:
+def _watch_instance(
+    kube: KubeClient, instance: PostgresInstance, dump: DatabaseDump, finished: threading.Event
+) -> None:
     """Abort the dump if its instance is replaced: a node that lost power never closes connections."""
     while not finished.wait(_WATCH_SECONDS):
         with suppress(SourceFailed):  # an API outage does not mean that the instance is lost

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import KW_ONLY, asdict, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from threading import Event
 from typing import Any
 
+from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import dump, roles, system_catalog
-from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.connection import Dsn, ServerAddress, parse_dsn
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.client.sql_session import indicates_server_loss
-from drkit.steps.source import SourceStream
+from drkit.sources.postgres.details import GlobalsDetails
+from drkit.steps.source import Source, SourceStream
 
 
 @contextmanager
@@ -81,33 +86,10 @@ class DatabaseSource:
 
 
 @contextmanager
-def open_dump(access: DumpSource, *, checksums: bool) -> Iterator[DumpStream]:
+def open_dump(access: DumpSource, *, checksums: bool) -> Iterator[dump.DatabaseDump]:
     """Start a dump and stop it on exit. See ``drkit.sources.postgres.dump`` for the errors."""
     with closing(dump.start_dump(access, checksums=checksums)) as running:
-        yield DumpStream(running)
-
-
-@dataclass(frozen=True)
-class DumpStream:
-    """A running dump as a source's stream."""
-
-    running: dump.DatabaseDump
-
-    def fileno(self) -> int:
-        return self.running.fileno()
-
-    def finish(self) -> None:
-        self.running.finish()
-
-    def abort(self) -> None:
-        """Make the dump fail immediately."""
-        self.running.abort()
-
-    def details(self) -> dict[str, Any]:
-        facts = asdict(self.running.facts())
-        # Signed JSON contains only integers, so that signatures do not depend on float formatting.
-        facts["clock_offset_seconds"] = round(facts["clock_offset_seconds"])
-        return {**facts, "dump_format": self.running.access.dump_format}
+        yield running
 
 
 @dataclass(frozen=True)
@@ -128,12 +110,12 @@ class GlobalsSource:
     def open(self) -> Iterator[SourceStream]:
         with _classify_errors(self.server_reached):
             result = self._dump()
-        details: dict[str, Any] = {"passwords": result.passwords, "digest": roles.script_digest(result.sql)}
-        details["databases"] = list(self.databases)
+        digest = roles.script_digest(result.sql)
+        details = GlobalsDetails(passwords=result.passwords, digest=digest, databases=list(self.databases))
         if not result.passwords:
             warning = "only a superuser can back up the passwords of roles; set them again after a restore"
-            details["warnings"] = [f"{self.name}: {warning}"]
-        with MemoryStream(result.sql, details) as stream:
+            details = details.replace(warnings=[f"{self.name}: {warning}"])
+        with MemoryStream(result.sql, details.document()) as stream:
             yield stream
 
     def _dump(self) -> roles.Globals:
@@ -151,3 +133,50 @@ class GlobalsSource:
             except SourceFailed as error:  # the owner of one database must not block the roles of all
                 message = error.message
         raise SourceFailed(message, "check the dsn, then: drkit check")
+
+
+def dsn_sources(config: Config) -> list[Source]:
+    """Return the databases that have a connection string, and the roles of their servers."""
+    reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
+    entries = [(entry, read_dsn(entry, "databases")) for entry in config.databases if isinstance(entry, DsnDatabase)]
+    databases = [
+        DatabaseSource(
+            f"database/{entry.name}",
+            dsn,
+            content_checksums=config.proofs == "content",
+            staging=config.staging,
+            bin_dirs=tuple(config.postgresql.bin_dirs),
+            vaults=tuple(entry.vaults),
+            server_reached=reached[dsn.server_address],
+        )
+        for entry, dsn in entries
+    ]
+    return [*databases, *_globals_sources(databases)]
+
+
+def read_dsn(database: DsnDatabase, section: str) -> Dsn:
+    """Return the parsed connection string of a configured database.
+
+    Raises:
+        ConfigurationError: the secret is missing or invalid.
+    """
+    setting = f"{section}.{database.name}.dsn"
+    return parse_dsn(secrets.fetch(database.dsn, setting), setting)
+
+
+def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
+    """Return one source per distinct server address."""
+    servers: dict[ServerAddress, list[DatabaseSource]] = {}
+    for database in databases:
+        servers.setdefault(database.dsn.server_address, []).append(database)
+    return [
+        GlobalsSource(
+            f"globals/{group[0].name.partition('/')[2]}",
+            tuple(source.dsn for source in group),
+            group[0].bin_dirs,
+            tuple(source.name for source in group),
+            vaults=tuple(dict.fromkeys(vault for source in group for vault in source.vaults)),
+            server_reached=group[0].server_reached,
+        )
+        for group in servers.values()
+    ]

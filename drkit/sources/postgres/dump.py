@@ -11,13 +11,11 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from drkit.common import process
-from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
 from drkit.common.text_format import join_truncated
@@ -35,10 +33,12 @@ from drkit.sources.postgres.client.sql_session import (
     SqlSession,
     StatementFailed,
 )
+from drkit.sources.postgres.client.sql_text import public_messages
+from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
-from drkit.sources.postgres.load.schema_privileges import Schemas, read_schemas
-from drkit.sources.postgres.source_settings import SourceSettings, read_source_settings
+from drkit.sources.postgres.load.schema_privileges import read_schemas
+from drkit.sources.postgres.source_settings import read_source_settings
 
 _BLOCK = 256 * 1024
 _GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003
@@ -79,29 +79,6 @@ select 1 from pg_namespace n join pg_database d on d.datname = current_database(
 
 class TablesBusy(SourceInterrupted):
     """Another session locked or changed a table while the dump started. Retry with a new snapshot."""
-
-
-@dataclass(frozen=True)
-class DumpFacts:
-    """The metadata of a dump, as stored in the descriptor."""
-
-    fingerprint: fingerprints.Fingerprint
-    versions: dict[str, Any]
-    extensions: dict[str, Any]
-    schemas: Schemas
-    roles: list[str]
-    owners: list[str]
-    encoding: str
-    disk_bytes: int
-    properties: system_catalog.Properties
-    session: dict[str, str]
-    """The session settings that affect the dump's text."""
-    settings: SourceSettings
-    warnings: list[str]
-    clock_offset_seconds: float
-    server_identity: str
-    snapshot: dict[str, Any]
-    """The ``time`` just after it, and ``xmin``, the oldest transaction that it may not see. Empty on a standby."""
 
 
 class DatabaseDump:
@@ -155,7 +132,7 @@ class DatabaseDump:
         except StatementFailed as error:
             raise SourceFailed(f"{self.access.display_name}: taking the fingerprint failed: {error}") from error
 
-    def facts(self) -> DumpFacts:
+    def details(self) -> dict[str, Any]:
         """Return the metadata for the descriptor. Valid after ``finish``."""
         server, warnings = self.server, list(self._warnings)
         if unlogged := [table.name for table in self._tables if table.unlogged_on_standby]:
@@ -165,9 +142,11 @@ class DatabaseDump:
                 f"PostgreSQL {server.major} was dumped with pg_dump {client}, so a restore needs pg_restore {client};"
                 f" install the matching programs (Debian: postgresql-client-{server.major})"
             )
-        return DumpFacts(
+        return DumpDetails(
             fingerprint=self._fingerprint,
-            versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
+            versions=DumpVersions(
+                postgresql=server.version, pg_dump=self._client_version, extensions=server.extensions
+            ),
             extensions=self._extensions,
             schemas=self._schemas,
             roles=self._roles,
@@ -178,10 +157,11 @@ class DatabaseDump:
             session=self._output_settings,
             settings=self._settings,
             warnings=[f"{self.access.display_name}: {warning}" for warning in warnings],
-            clock_offset_seconds=server.clock_offset_seconds,
+            clock_offset_seconds=round(server.clock_offset_seconds),  # a signature must not depend on float formatting
             server_identity=server.identity or self.access.address,
             snapshot=self._snapshot,
-        )
+            dump_format=self.access.dump_format,
+        ).document()
 
     def abort(self) -> None:
         """Make the dump fail now, for a server that disappeared silently. Thread-safe."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, split_identifiers
+from drkit.sources.postgres.details import DumpDetails, ExtensionUse
 
 # A default, a check or an index can be left out. A column type, a parent table or a generated column cannot.
 _NEEDED_FOR_ROWS = """
@@ -30,13 +29,13 @@ select c.oid::regclass::text, extname from pg_class c
   join pg_extension e on e.oid = refobjid where relkind = 'r' order by 1"""
 
 
-def read_extension_facts(session: SqlSession) -> dict[str, Any]:
-    """Return the extensions' ``schemas``, the extension of each of their ``tables``, and those ``needed_for_rows``."""
-    return {
-        "schemas": [name for (name,) in session.execute(_SCHEMAS)],
-        "needed_for_rows": [name for (name,) in session.execute(_NEEDED_FOR_ROWS)],
-        "tables": {table: extension for table, extension in session.execute(_MEMBER_TABLES)},  # noqa: C416 - rows
-    }
+def read_extension_facts(session: SqlSession) -> ExtensionUse:
+    """Return how the database depends on its extensions."""
+    return ExtensionUse(
+        schemas=[name for (name,) in session.execute(_SCHEMAS)],
+        needed_for_rows=[name for (name,) in session.execute(_NEEDED_FOR_ROWS)],
+        tables={table: extension for table, extension in session.execute(_MEMBER_TABLES)},  # noqa: C416 - rows
+    )
 
 
 def installed_versions(session: SqlSession) -> dict[str, str]:
@@ -45,21 +44,20 @@ def installed_versions(session: SqlSession) -> dict[str, str]:
     return {str(name): str(version) for name, version in rows}
 
 
-def list_missing(session: SqlSession, details: SourceDetails) -> list[str]:
+def list_missing(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return the extensions that the server cannot create, and without which rows of the dump would be refused."""
     available = {name for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
-    needed = details.get("extensions", {}).get("needed_for_rows", details["versions"]["extensions"])
-    missing = set(needed) - available
-    if version := details["versions"]["extensions"].get("timescaledb"):
+    missing = set(details.extensions.needed_for_rows) - available
+    if version := details.versions.extensions.get("timescaledb"):
         query = "select 1 from pg_available_extension_versions where name = 'timescaledb' and version = "
         if "timescaledb" in available and not session.execute(query + quote_literal(version)).fetchall():
             missing.add(f"timescaledb in version {version}")
     return sorted(missing)
 
 
-def describe_changed_versions(session: SqlSession, details: SourceDetails) -> list[str]:
+def describe_changed_versions(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return a warning for each extension that has another version. A dump creates the server's default one."""
-    original = details["versions"]["extensions"]
+    original = details.versions.extensions
     return [
         f"extension {name} has version {version}, had {original[name]}"
         for name, version in installed_versions(session).items()
@@ -76,22 +74,20 @@ def move_statement(session: SqlSession, name: str, definition: str) -> str:
     return f"ALTER EXTENSION {quote_identifier(name)} SET SCHEMA {schema};"
 
 
-def _tables(details: SourceDetails) -> Mapping[str, str]:
-    return dict(details.get("extensions", {}).get("tables", {}))  # absent from older backups
-
-
-def list_lost_tables(session: SqlSession, details: SourceDetails) -> list[tuple[str, str]]:
+def list_lost_tables(session: SqlSession, details: DumpDetails) -> list[tuple[str, str]]:
     """Return the tables that were added to an extension by hand, and that extension. No dump has them."""
-    if not _tables(details):
+    if not details.extensions.tables:
         return []
-    unchanged = dict(installed_versions(session).items() & details["versions"]["extensions"].items())
+    unchanged = dict(installed_versions(session).items() & details.versions.extensions.items())
     created = {table for table, _ in session.execute(_MEMBER_TABLES)}
-    return [(table, name) for table, name in _tables(details).items() if name in unchanged and table not in created]
+    return [
+        (table, name) for table, name in details.extensions.tables.items() if name in unchanged and table not in created
+    ]
 
 
-def require_tables_statement(details: SourceDetails) -> str:
+def require_tables_statement(details: DumpDetails) -> str:
     """Return a statement that fails if a table of an extension is missing."""
-    return f"select {', '.join(f'{quote_literal(table)}::pg_catalog.regclass' for table in _tables(details))};"
+    return f"select {', '.join(f'{quote_literal(table)}::pg_catalog.regclass' for table in details.extensions.tables)};"
 
 
 def delete_initial_rows_statement(table: Sequence[str], *, keep: Iterable[str]) -> str:

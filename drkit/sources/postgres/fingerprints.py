@@ -16,7 +16,6 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client.sql_session import (
     ManagedSession,
@@ -28,6 +27,7 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     quote_literal,
 )
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.source_settings import set_statement
 from drkit.sources.postgres.system_catalog import HAS_PLANNED_CODE, CatalogTable
 
@@ -106,7 +106,7 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(session: ManagedSession, *, checksums: bool, original: SourceDetails | None = None) -> Fingerprint:
+def take_fingerprint(session: ManagedSession, *, checksums: bool, original: DumpDetails | None = None) -> Fingerprint:
     """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
@@ -115,10 +115,8 @@ def take_fingerprint(session: ManagedSession, *, checksums: bool, original: Sour
     """
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
     if original is not None:
-        tables = [
-            _with_recorded_columns(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables
-        ]
-        encoding = original["encoding"]
+        tables = [_with_recorded_columns(table, original.tables.get(table.name, {})) for table in tables]
+        encoding = original.encoding
     totals: dict[str, RowTotals] = {table.name: new_totals(table, checksums=checksums) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
     scans = {
@@ -174,17 +172,17 @@ def count_large_objects(session: SqlSession) -> int:
 
 
 def compare_restored(
-    session: ManagedSession, details: SourceDetails, missing: Mapping[str, int] | None = None
+    session: ManagedSession, details: DumpDetails, missing: Mapping[str, int] | None = None
 ) -> list[str]:
     """Describe how a restored database differs from the fingerprint in a dump's details.
 
     Args:
         missing: the tables and sequences whose data was refused, with the number of refused rows.
     """
-    expected, missing = details["fingerprint"], missing or {}
+    expected, missing = details.fingerprint, missing or {}
     checksums = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
-    session.execute(set_statement(details["session"], local=False))
+    session.execute(set_statement(details.session, local=False))
     secured = session.execute(_MAKE_READABLE).fetchall()
     if secured:  # a transaction keeps all its locks, so it is avoided otherwise
         session.execute("begin;" + ";".join(statement for (statement,) in secured))
@@ -201,9 +199,9 @@ def compare_restored(
     return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
 
 
-def compare_computed(session: SqlSession, details: SourceDetails) -> list[str]:
+def compare_computed(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
-    views, tables = (details["fingerprint"].get(key, {}) for key in ("materialized_views", "generated_columns"))
+    views, tables = (details.fingerprint.get(key, {}) for key in ("materialized_views", "generated_columns"))
     label, causes = "generated columns of {name}", "a function or a text search configuration changed"
     return [
         *_compare_computed(session, details, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
@@ -343,7 +341,7 @@ def _query_as_owner(session: SqlSession, query: str, name: str, oid: int, owner:
 
 def _compare_computed(
     session: SqlSession,
-    details: SourceDetails,
+    details: DumpDetails,
     expected: Mapping[str, str | None],
     relations: str,
     *,
@@ -353,7 +351,7 @@ def _compare_computed(
     """Return a warning for each relation that is not known to hold its original values."""
     columns = {name: names for name, names, *_ in session.execute(relations).fetchall()} if expected else {}
     warnings = []
-    for root, names in _group_partitions(details["fingerprint"]["tables"], expected).items():
+    for root, names in _group_partitions(details.tables, expected).items():
         what, recorded = label.format(name=root), [digest for name in names if (digest := expected[name])]
         if len(recorded) < len(names):
             warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")
@@ -362,7 +360,7 @@ def _compare_computed(
             warnings.append(f"{what}: not compared, because the restore did not compute the values")
             continue
         try:
-            queries = (_digest_query(name, columns[name], details["encoding"]) for name in names)
+            queries = (_digest_query(name, columns[name], details.encoding) for name in names)
             actual = _sum_digests([session.execute(query).fetchall()[0][0] for query in queries])
         except StatementFailed as error:
             if not error.sqlstate:

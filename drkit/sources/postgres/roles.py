@@ -15,10 +15,10 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.connection import Dsn, libpq_environment
+from drkit.sources.postgres.client.sql_text import public_messages
 
 _TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.system_catalog import parse_list_setting
 
 SourceSettings = dict[str, dict[str, str]]
@@ -66,18 +66,17 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     return settings
 
 
-def owner_settings(details: SourceDetails, *, owner: str, schema: str, parser: bool = False) -> dict[str, str]:
+def owner_settings(details: DumpDetails, *, owner: str, schema: str, parser: bool = False) -> dict[str, str]:
     """Return the settings under which the expressions of an object are evaluated, from its dump's details.
 
     Args:
         parser: include the source's values of ``PARSER_SETTINGS``.
     """
-    settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
-    merged = {**settings.get("", {}), **settings.get(owner, {})}
+    merged = {**details.settings.get("", {}), **details.settings.get(owner, {})}
     path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
     # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema, and
     # those of extensions.
-    path = ["pg_catalog", *path, schema, *details.get("extensions", {}).get("schemas", ())]  # absent from older backups
+    path = ["pg_catalog", *path, schema, *details.extensions.schemas]
     return {
         **{name: value for name, value in merged.items() if parser or name not in PARSER_SETTINGS},
         "search_path": ", ".join(quote_identifier(name) for name in path if name),

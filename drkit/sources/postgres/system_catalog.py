@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from drkit.common.disclosure.descriptor_details import public_details
 from drkit.sources.postgres.client.sql_session import SqlSession, StatementFailed, quote_identifier, quote_literal
+from drkit.sources.postgres.details import PUBLIC_PROPERTIES
 from drkit.sources.postgres.extensions import installed_versions
 
 HAS_PLANNED_CODE = """(
@@ -455,7 +455,7 @@ def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> 
     """Describe the properties of a restored database that differ from the original."""
     compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
     changed = [name for name in compared if name in original and original[name] != current[name]]
-    public = public_details({"properties": original})["properties"]
+    public = {name: value for name, value in original.items() if name in PUBLIC_PROPERTIES}
     differences = [
         f"{name} is {current[name]!r}, was {original[name]!r}" if name in public else f"{name} differs"
         for name in changed

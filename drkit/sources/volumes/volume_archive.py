@@ -22,6 +22,7 @@ from drkit.common.errors import VerificationFailed
 from drkit.common.streams import PipeReader
 from drkit.common.tar import TarInput
 from drkit.common.text_format import first_lines
+from drkit.sources.volumes.details import VolumeDetails
 
 _CHUNK_BYTES = 256 * 1024
 _ATTRIBUTES = ("SCHILY.xattr.", "SCHILY.acl.", "RHT.security.")
@@ -282,7 +283,9 @@ class VolumeListing:
 
     def details(self) -> dict[str, Any]:
         """Return the summary for the descriptor."""
-        return {"files": self.files, "bytes": self.size, "entries": len(self.entries), "digest": self.digest}
+        return VolumeDetails(
+            files=self.files, bytes=self.size, entries=len(self.entries), digest=self.digest
+        ).document()
 
 
 def list_archive(source: TarInput) -> VolumeListing:

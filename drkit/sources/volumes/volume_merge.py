@@ -15,7 +15,7 @@ from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.sources.volumes import volume_archive
 from drkit.sources.volumes.volume_archive import VolumeFile, printable_name
 from drkit.sources.volumes.volume_claims import VolumeDirectory
-from drkit.vault.points.archive_reader import ArchiveSubset, is_within, list_volume_files, select_volume_files
+from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files, select_volume_files
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 

@@ -19,6 +19,7 @@ from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes import volume_archive, volume_claims
+from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, UncoveredVolume, VolumeDirectory
 from drkit.steps.source import Source, SourceStream
 
@@ -59,7 +60,7 @@ class ClaimSource:
         storage_class = fields.text(access.read()[0], "spec", "storageClassName")
         with access.open() as directory:
             node, started = directory.node, _node_time(directory.node)
-            facts = {"node": node.name, "path": directory.path, "storage_class": storage_class}
+            facts = VolumeDetails(node=node.name, path=directory.path, storage_class=storage_class).document()
             archive = node.open(volume_archive.archive_command(directory.path))
             with filter_output(archive, lambda _: _copy_and_fingerprint) as stream:
                 yield _VolumeStream(stream, self.name, directory, started, facts)

@@ -12,18 +12,13 @@ import hashlib
 import json
 import zlib
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from drkit.common.config.sections import CLUSTER
 from drkit.common.disclosure.descriptor_details import public_details
 from drkit.common.errors import BackupFailed, VerificationFailed
-from drkit.vault.points.signing import decode_record, encode_record
-
-if TYPE_CHECKING:
-    from drkit.common.source_details import SourceDetails
-    from drkit.vault.points.signing import Signer, Verifier
-else:
-    SourceDetails = dict  # pydantic would drop the keys that this version does not know
-
+from drkit.common.values import Value
+from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
 FORMAT = 1
 DESCRIPTOR_FILE = "descriptor.json"
@@ -61,6 +56,25 @@ class FileLocation(NamedTuple):
     path: str = ""
 
 
+class SourceTraits(Value):
+    """How retention and selection treat a kind of source. Each entry records them, so a vault needs to know no kind."""
+
+    group: str = CLUSTER
+    """``cluster`` or ``databases``: the sources of a group share a schedule, and retention counts them together."""
+    selectors: tuple[str, ...] = ()
+    """The words besides the kind's name by which ``--only`` selects all sources of the kind."""
+    snapshot_at_start: bool = False
+    """Whether the data is from the time when reading started, not from when it ended."""
+    usable_if_partial: bool = False
+    """Whether a restore uses a partial backup, and completes it from older ones."""
+    removable: bool = False
+    """Whether a source can cease to exist."""
+    listed_with: tuple[str, ...] = ()
+    """Other kinds whose presence in a point shows that the backup has looked for this kind too."""
+    listed_through: tuple[str, ...] = ()
+    """Other kinds whose failure means that the backup could not look for this kind."""
+
+
 @dataclass(frozen=True)
 class SourceEntry:
     """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
@@ -82,7 +96,7 @@ class SourceEntry:
     started: str = ""
     ended: str = ""
     error: str = ""
-    details: SourceDetails = field(default_factory=SourceDetails)
+    details: dict[str, Any] = field(default_factory=dict)
     path: str = ""
 
     @property

@@ -17,6 +17,7 @@ from drkit.restore.extract_files import extract_sources
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.object_steps import BackedUpObjects
 from drkit.vault.points.archive_reader import ChecksumReader
 from drkit.vault.points.descriptor import PARTIAL
@@ -51,7 +52,8 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
     with site.vault.open(chosen.source.archive) as archive:
         stream = ChecksumReader(archive, chosen.source)
         names = [
-            obj["metadata"]["name"] for _, obj in read_export.read_raw_objects(stream.read, sealed.sources[0].details)
+            obj["metadata"]["name"]
+            for _, obj in read_export.read_raw_objects(stream.read, ExportDetails.of(sealed.sources[0]))
         ]
     assert names == ["a"]
 

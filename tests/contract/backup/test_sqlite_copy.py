@@ -18,9 +18,9 @@ from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
-from drkit.sources.k3s.datastore import etcd_snapshot
 from drkit.sources.k3s.datastore.detect import ServerInspection
 from drkit.sources.k3s.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
+from drkit.steps.source_kind import compare_fingerprints
 
 TOKEN = "K10" + "a" * 64 + "::server:secret"
 TABLE = """
@@ -80,7 +80,7 @@ def copy(datastore: ServerInspection) -> tuple[bytes, dict[str, Any]]:
 def differences(content: bytes, sealed: dict[str, Any], tmp_path: Path) -> list[str]:
     """Reread a copy and return its differences from the sealed details."""
     fingerprint = fingerprint_sqlite(io.BytesIO(content), tmp_path)
-    return etcd_snapshot.compare_fingerprints(sealed, {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)})
+    return compare_fingerprints(sealed, {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)})
 
 
 def leftovers(datastore: ServerInspection) -> list[str]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from drkit.backup.diff_points import diff_archives
 from drkit.backup.verify_run import VerifyRun
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
@@ -21,7 +22,6 @@ from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.vault.points.descriptor import Descriptor
-from drkit.vault.points.diff import diff_archives
 from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource

@@ -11,15 +11,16 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from drkit.backup.verify_deep import create_scratch_database
 from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.scratch.start import start_scratch_server
+from drkit.sources.postgres.verify_dump import create_scratch_database
 from drkit_lab.postgres import LabPostgres
 from tests.conftest import SMALL_SCHEMA
 
@@ -65,9 +66,16 @@ def test_database_gets_the_original_locale_or_falls_back_to_c(scratch: ScratchSe
     """Constraints and partitions may depend on the locale."""
     original = {"collate": "C.UTF-8", "ctype": "C.UTF-8", "provider": "libc", "locale": None}
     with scratch.dsn("postgres").connect() as server:
-        assert create_scratch_database(server, "there", {"encoding": "UTF8", "properties": original}) == ""
+        assert (
+            create_scratch_database(
+                server, "there", DumpDetails.model_validate({"encoding": "UTF8", "properties": original})
+            )
+            == ""
+        )
         missing = {**original, "collate": "xx_XX.utf8", "ctype": "xx_XX.utf8"}
-        assert "xx_XX" in create_scratch_database(server, "unknown", {"encoding": "UTF8", "properties": missing})
+        assert "xx_XX" in create_scratch_database(
+            server, "unknown", DumpDetails.model_validate({"encoding": "UTF8", "properties": missing})
+        )
         rows = server.execute("select datname, datcollate from pg_database where datname in ('there', 'unknown')")
         assert dict(rows.fetchall()) == {"there": "C.UTF-8", "unknown": "C"}
 

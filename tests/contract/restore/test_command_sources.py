@@ -13,7 +13,6 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.setup.checks.cluster_checks import _check_command
@@ -23,6 +22,7 @@ from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.retention import detect_shrinkage, measure_content
 from tests.support.kube.api_server import resource
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
+from tests.support.vault.verify_source import ContentReport, verify_source
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
     (loss,) = detect_shrinkage(small, {"earlier": measure_content(full)}, (), partial=())
     assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
     mismatched = replace(small, details=full.details)
-    assert verify_contents(pod.vault, mismatched, None) == ContentReport(("orders: found 2, expected 100",))
+    assert verify_source(pod.vault, mismatched) == ContentReport(("orders: found 2, expected 100",))
     assert pod.restore(mismatched, accept_data_loss=True) == ["orders has 2 of 100 rows"]
 
 

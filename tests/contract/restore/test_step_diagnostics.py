@@ -14,7 +14,6 @@ from drkit.cluster import k3s
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.progress import PlainReporter
-from drkit.common.source_details import SourceDetails
 from drkit.restore.extract_files import extract_sources
 from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.datastore.detect import bootstrap_key_for
@@ -118,7 +117,7 @@ def test_external_etcd_is_restored_from_the_extracted_file_at_the_new_endpoint(t
     old, new = DirectoryNode(tmp_path / "s1", config), DirectoryNode(tmp_path / "new", config)
     vaults = {"cluster": MemoryVault("cluster")}
     files = store_source(vaults["cluster"], ServerFilesSource(old))
-    details: SourceDetails = {"datastore": "external-etcd", "bootstrap": [bootstrap_key_for("of-the-cluster")]}
+    details: dict[str, Any] = {"datastore": "external-etcd", "bootstrap": [bootstrap_key_for("of-the-cluster")]}
     datastore = replace(files, name="datastore", kind="datastore", file="datastore", details=details)
     node = NodeDetails(name="s1", role="server", node="s1", source=files.name)
     steps = (Step("files s1", "files", "", (), node), Step("datastore s1", "datastore", "", (), node))

@@ -36,11 +36,11 @@ from drkit.sources.k3s.restore.restore_datastore import DatastoreArchive, _uploa
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.objects.restore.object_steps import BackedUpObjects
+from drkit.sources.postgres.stored_dump import read_globals
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
-from drkit.vault.points.archive_reader import read_globals
 from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import select_newest

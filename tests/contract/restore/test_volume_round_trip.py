@@ -17,7 +17,6 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
@@ -37,6 +36,7 @@ from tests.contract.node_suite import shell_host
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.vault.verify_source import ContentReport, verify_source
 
 CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)
@@ -207,7 +207,7 @@ def test_volume_is_restored_with_links_holes_and_metadata(cluster: Cluster, node
     assert entry.details["files"] == 6
     assert entry.size < 10_000_000
     assert "warnings" not in entry.details
-    assert verify_contents(vault, entry, None) == ContentReport()
+    assert verify_source(vault, entry) == ContentReport()
 
     old = cluster.path
     cluster.path = tmp_path / "new volume"
@@ -310,7 +310,7 @@ def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, local_node: N
         finished.set()
         writer.join()
     for vault, entry in zip(vaults, entries, strict=True):
-        assert verify_contents(vault, entry, None) == ContentReport()
+        assert verify_source(vault, entry) == ContentReport()
         assert entry.details["files"] >= 500
     (warning,) = entries[0].details["warnings"]
     assert warning.startswith("volumes/docfast/uploads: written to while it was read: moving-")

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage, ReplicationLag, SourceBackup
 from drkit.cluster.declared_patches import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
-from drkit.sources.objects.object_diff import CHANGED, FieldChange, ObjectChange
+from drkit.cluster.kube.object_diff import CHANGED, FieldChange, ObjectChange
 from tests.support.audit.cluster_changes import (
     Case,
     add_objects,

@@ -11,7 +11,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from drkit.backup.verify_deep import verify_contents
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
@@ -27,6 +26,7 @@ from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution
 from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.vault.verify_source import verify_source
 from tests.support.waiting import until
 
 PODS, SERVICES = resource("pods", "Pod"), resource("services", "Service")
@@ -91,7 +91,7 @@ class CommandPod:
         """Back up and verify."""
         self.vault = MemoryVault("cluster")
         entry = store_source(self.vault, self.source(**settings))
-        report = verify_contents(self.vault, entry, None)
+        report = verify_source(self.vault, entry)
         assert report is not None
         assert not report.problems
         return entry

@@ -5,12 +5,12 @@ from __future__ import annotations
 import io
 import os
 from dataclasses import dataclass
-from typing import cast
+from typing import Any
 
 from drkit.cluster.kube.api import KubeApi, Object, Resource
-from drkit.common.source_details import SourceDetails
 from drkit.common.tar import read_tar
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.objects_source import ManifestsSource
 
 
@@ -19,7 +19,7 @@ class Exported:
     """The archive and descriptor details of an export."""
 
     archive: bytes
-    details: SourceDetails
+    details: dict[str, Any]
 
     @property
     def files(self) -> dict[str, bytes]:
@@ -29,12 +29,19 @@ class Exported:
     @property
     def raw(self) -> list[Object]:
         """All objects as they were read back."""
-        return [obj for _, obj in read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details)]
+        return [
+            obj
+            for _, obj in read_export.read_raw_objects(
+                io.BytesIO(self.archive).read, ExportDetails.model_validate(self.details)
+            )
+        ]
 
     @property
     def restorable(self) -> list[tuple[Resource, Object]]:
         """The input of a restore: every raw object with its kind."""
-        return list(read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details))
+        return list(
+            read_export.read_raw_objects(io.BytesIO(self.archive).read, ExportDetails.model_validate(self.details))
+        )
 
     @property
     def manifests(self) -> list[tuple[Resource, Object]]:
@@ -49,4 +56,4 @@ def export(api: KubeApi) -> Exported:
         while block := os.read(stream.fileno(), 65536):
             out.write(block)
         stream.finish()
-        return Exported(out.getvalue(), cast("SourceDetails", stream.details()))
+        return Exported(out.getvalue(), stream.details())

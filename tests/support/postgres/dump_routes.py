@@ -11,11 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from drkit.backup.verify_deep import ContentReport, restore_to_scratch
-from drkit.common.config.sections import PostgresqlConfig
-from drkit.common.progress import PlainReporter
 from drkit.sources.postgres import roles
-from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.connection import parse_dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -24,7 +20,6 @@ from drkit.sources.postgres.load.load_dump import LoadResult
 from drkit.sources.postgres.restore import load_and_verify, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
-from drkit.sources.postgres.scratch.start import start_for_extensions
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.postgres import LabPostgres
@@ -32,6 +27,7 @@ from tests.e2e.test_pod_restore import FixedDestination, SilentTask
 from tests.support.builders import source
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.verify_source import ContentReport, verify_source
 
 Access = NetworkDatabase | PodDatabase
 
@@ -140,7 +136,4 @@ def assert_reported(items: list[Any], patterns: list[str]) -> None:
 
 def verify_deep(backup: CaseBackup, **settings: Any) -> ContentReport:
     """Restore the backup into a scratch server."""
-    major = programs.client_major(backup.entry.details)
-    extensions = backup.entry.details["versions"]["extensions"]
-    with start_for_extensions(major, PostgresqlConfig(**settings), None, PlainReporter(), extensions) as scratch:
-        return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)
+    return verify_source(backup.origin.vault, backup.entry, postgresql=settings)

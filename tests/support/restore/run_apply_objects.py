@@ -7,7 +7,6 @@ The directory contains ``archive`` and ``details.json``.
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.object_selection import spool_objects
 
@@ -28,7 +28,7 @@ def main() -> None:
     """Apply the objects, printing the running count after each one."""
     api = connect(load_kubeconfig(Path(sys.argv[1])), BULK_LIMITS)
     directory = Path(sys.argv[2])
-    details = json.loads((directory / "details.json").read_text())
+    details = ExportDetails.model_validate_json((directory / "details.json").read_text())
     with (
         (directory / "archive").open("rb") as archive,
         spool_objects(read_export.read_raw_objects(archive.read, details)) as objects,

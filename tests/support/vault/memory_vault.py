@@ -9,10 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
-from drkit.common.source_details import SourceDetails
 from drkit.common.streams import MemoryStream
 from drkit.steps.source import Source
 from drkit.vault.points.descriptor import OK, SourceEntry
@@ -125,7 +123,7 @@ def store_source(vault: MemoryVault, source: Source, *, archive: str = "archive"
     vault.create()
     with source.open() as stream:
         result = vault.store(archive, stream, file_name=source.file_name)
-        details = cast("SourceDetails", stream.details())
+        details = stream.details()
     return SourceEntry(
         name=source.name,
         kind=source.kind,

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import VerificationFailed
 from drkit.sources.k3s.datastore import bbolt, etcd_snapshot
+from drkit.steps.source_kind import compare_fingerprints
 from tests.support.k3s.bbolt_builder import PAGE, Layout, Pairs, database, pair, revision, snapshot
 
 KEYS = st.sampled_from([b"/registry/a", b"/registry/b", b"/bootstrap/0123456789ab", b"c" * 300])
@@ -129,6 +130,6 @@ def test_checksums_of_pieces_can_be_combined(pieces: list[bytes]) -> None:
 
 def test_differences_are_reported_with_both_values() -> None:
     sealed = {"revision": 7, "hash": "00000001", "gone": 1}
-    assert etcd_snapshot.compare_fingerprints(sealed, {"revision": 7, "hash": "00000001", "gone": 1}) == []
-    messages = etcd_snapshot.compare_fingerprints(sealed, {"revision": 8, "hash": "00000001", "new": 2})
+    assert compare_fingerprints(sealed, {"revision": 7, "hash": "00000001", "gone": 1}) == []
+    messages = compare_fingerprints(sealed, {"revision": 8, "hash": "00000001", "new": 2})
     assert messages == ["gone is None, expected 1", "new is 2, expected None", "revision is 8, expected 7"]

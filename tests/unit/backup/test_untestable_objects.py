@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.backup.verify_deep import _untestable_objects
 from drkit.sources.postgres.load.load_dump import LoadResult, RefusedObject
+from drkit.sources.postgres.verify_dump import _untestable_objects
 
 
 @pytest.mark.parametrize(

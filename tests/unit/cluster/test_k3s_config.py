@@ -10,7 +10,8 @@ from drkit.cluster import k3s
 from drkit.cluster.k3s import CONFIG, K3sSettings, parse_settings
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import mask
-from drkit.sources.k3s.datastore.detect import DatastoreType, ServerInspection, detect_datastore
+from drkit.sources.k3s.datastore.detect import ServerInspection, detect_datastore
+from drkit.sources.k3s.details import DatastoreType
 
 UNIT = "/etc/systemd/system/k3s.service"
 BOMB = b"a0: &a0 [x, x]\n" + b"".join(

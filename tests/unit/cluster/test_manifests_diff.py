@@ -8,11 +8,7 @@ import pytest
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi, connect
-from drkit.common.disclosure.hidden_values import HIDDEN
-from drkit.common.errors import KubeUnreachable
-from drkit.sources.objects import apply_order
-from drkit.sources.objects.dry_run import dry_run_objects
-from drkit.sources.objects.object_diff import (
+from drkit.cluster.kube.object_diff import (
     ADDED,
     CHANGED,
     REMOVED,
@@ -20,6 +16,10 @@ from drkit.sources.objects.object_diff import (
     ObjectChange,
     diff_objects,
 )
+from drkit.common.disclosure.hidden_values import HIDDEN
+from drkit.common.errors import KubeUnreachable
+from drkit.sources.objects import apply_order
+from drkit.sources.objects.dry_run import dry_run_objects
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
 
 SECRETS = resource("secrets", "Secret")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -17,13 +18,14 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.common.source_details import SourceDetails
 from drkit.common.tar import EntryType, TarEntry, TarWriter
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import LIST_ATTEMPTS
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.objects.read_export import extract_export
 from drkit.sources.objects.spool import Spool
+from tests.support import builders
 from tests.support.builders import NOON
 from tests.support.kube import manifest_export
 from tests.support.kube.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
@@ -273,13 +275,15 @@ def test_spool_spills_to_disk_encrypted() -> None:
 def test_export_is_extracted_to_private_files_without_overwriting(api: MemoryApi, tmp_path: Path) -> None:
     _add_config_maps(api, 3)
     result = export(api)
-    count = extract_export(io.BytesIO(result.archive).read, result.details, tmp_path / "out")
+    count = extract_export(
+        io.BytesIO(result.archive).read, ExportDetails.model_validate(result.details), tmp_path / "out"
+    )
     found = {str(file.relative_to(tmp_path / "out")): file for file in (tmp_path / "out").rglob("*") if file.is_file()}
     assert {path: file.read_bytes() for path, file in found.items()} == result.files
     assert count == len(result.files)
     assert {file.stat().st_mode & 0o777 for file in found.values()} == {0o600}
     with pytest.raises(TargetNotEmpty):
-        extract_export(io.BytesIO(result.archive).read, result.details, tmp_path / "out")
+        extract_export(io.BytesIO(result.archive).read, ExportDetails.model_validate(result.details), tmp_path / "out")
 
 
 @pytest.mark.parametrize(
@@ -309,7 +313,7 @@ def test_archive_that_differs_from_its_details_is_rejected(
         _packed({**intact, "raw/a.jsonl": b""}),
     ):
         with pytest.raises(VerificationFailed):
-            use(io.BytesIO(archive).read, result.details, tmp_path / "out")
+            use(io.BytesIO(archive).read, ExportDetails.model_validate(result.details), tmp_path / "out")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -323,9 +327,13 @@ def _packed(files: dict[str, bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("details", [{}, {"format": 2}, {"format": 1}, {"format": 1, "kinds": {"a": {}}}])
-def test_unknown_details_format_is_rejected(details: SourceDetails) -> None:
+def test_unknown_details_format_is_rejected(details: dict[str, Any]) -> None:
     with pytest.raises(VerificationFailed):
-        list(read_export.read_raw_objects(io.BytesIO(_packed({})).read, details))
+        list(
+            read_export.read_raw_objects(
+                io.BytesIO(_packed({})).read, ExportDetails.of(builders.source("manifests", details=details))
+            )
+        )
 
 
 @pytest.mark.parametrize(
@@ -347,7 +355,7 @@ def test_unexpected_archive_entry_is_rejected(api: MemoryApi, entry: TarEntry) -
     archive.add(entry)
     archive.close()
     with pytest.raises(VerificationFailed, match="unexpected entry"):
-        list(read_export.read_raw_objects(io.BytesIO(b"".join(out)).read, result.details))
+        list(read_export.read_raw_objects(io.BytesIO(b"".join(out)).read, ExportDetails.model_validate(result.details)))
 
 
 def test_oversized_line_is_rejected(api: MemoryApi, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,4 +364,4 @@ def test_oversized_line_is_rejected(api: MemoryApi, monkeypatch: pytest.MonkeyPa
     result = export(api)
     packed = _packed({"raw/core/configmaps.jsonl": b"x" * 3_000_000})
     with pytest.raises(VerificationFailed, match="a line of more than"):
-        list(read_export.read_raw_objects(io.BytesIO(packed).read, result.details))
+        list(read_export.read_raw_objects(io.BytesIO(packed).read, ExportDetails.model_validate(result.details)))

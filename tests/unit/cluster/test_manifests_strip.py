@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Object, Resource
-from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
+from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
 
 STATIC_CHARTS = "https://%{KUBERNETES_API}%/static/charts"
 

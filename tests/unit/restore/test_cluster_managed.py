@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects.restorable import skip_reason
+from drkit.cluster.kube.restorable import skip_reason
 from drkit.sources.objects.restore.object_selection import K3sComponents, managed_reason, parse_k3s_components
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 

@@ -27,7 +27,7 @@ from drkit.restore.plan.rebuild_spec import (
     VolumeSpec,
 )
 from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.details import DatastoreType
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan, sort_steps
 
 FILES = ArchiveSpec("server-files/k3s-mgr", 5000)

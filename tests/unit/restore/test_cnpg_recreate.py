@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import PostgresCluster, volume_bytes
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
@@ -124,7 +123,7 @@ def test_recovery_and_replica_settings_are_dropped(method: str) -> None:
 
 
 def test_encoding_and_locale_come_from_the_descriptor() -> None:
-    details: SourceDetails = {
+    details: dict[str, Any] = {
         "encoding": "UTF8",
         "properties": {"collate": "de_DE.utf8", "ctype": "de_DE.utf8", "provider": "icu", "locale": "de"},
     }
@@ -234,7 +233,7 @@ def test_volume_size_is_parsed_as_a_kubernetes_quantity(size: str, expected: int
 
 
 def test_newer_dump_and_too_small_volume_are_reported() -> None:
-    details: SourceDetails = {"versions": {"postgresql": "18.1"}, "disk_bytes": 20 * 1024**3}
+    details: dict[str, Any] = {"versions": {"postgresql": "18.1"}, "disk_bytes": 20 * 1024**3}
     messages = find_incompatibilities(cluster(), {"shop": details, "small": {"versions": {"postgresql": "17.2"}}})
     assert messages == [
         "it runs PostgreSQL 17, the dump of shop is from 18",

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.kube import restorable
 from drkit.cluster.kube.api import Object, Resource
-from drkit.sources.objects import restorable
 from drkit.sources.objects.restore.difference_rules import FIELD_RULES, ObjectPair, explain_difference
 from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
 from drkit.sources.objects.restore.object_selection import K3sComponents, spool_objects

@@ -5,16 +5,27 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from tempfile import gettempdir
+from typing import Any
 
 from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.sources.k3s.datastore.detect import DatastoreType, ServerInspection, detect_datastore, inspect_server
-from drkit.sources.k3s.datastore.embedded_datastores import NOT_HEALTHY, copy_sqlite, is_busy, snapshot_embedded_etcd
+from drkit.sources.k3s.datastore.bbolt import DatabaseInput
+from drkit.sources.k3s.datastore.detect import ServerInspection, detect_datastore, inspect_server
+from drkit.sources.k3s.datastore.embedded_datastores import (
+    NOT_HEALTHY,
+    copy_sqlite,
+    fingerprint_sqlite,
+    is_busy,
+    snapshot_embedded_etcd,
+)
+from drkit.sources.k3s.datastore.etcd_snapshot import fingerprint_snapshot
 from drkit.sources.k3s.datastore.external_datastores import dump_postgresql, snapshot_external_etcd
+from drkit.sources.k3s.details import DatastoreDetails, DatastoreType
 from drkit.steps.source import AnnotatedStream, SourceStream
 
 ELECTION_SECONDS = 30.0
@@ -22,6 +33,7 @@ ELECTION_SECONDS = 30.0
 SNAPSHOT_SECONDS = 600.0
 """How long to wait while k3s takes and uploads one of its own snapshots."""
 _RETRY_SECONDS = 2.0
+_BLOCK = 256 * 1024
 
 
 @dataclass(frozen=True)
@@ -109,3 +121,14 @@ def _format_failure(server: str, error: SourceFailed | DeadlineExceeded) -> str:
     message = error.message if isinstance(error, SourceFailed) else str(error)
     hint = f" ({error.hint})" if isinstance(error, SourceFailed) and error.hint else ""
     return f"{message}{hint}" if server in message else f"{server}: {message}{hint}"
+
+
+def fingerprint_datastore(datastore: DatastoreType, reader: DatabaseInput) -> dict[str, Any]:
+    """Read a copy of etcd or SQLite to its end, and return the details that its content determines."""
+    if datastore is DatastoreType.SQLITE:
+        fingerprint = asdict(fingerprint_sqlite(reader, Path(gettempdir())))
+    else:
+        fingerprint = asdict(fingerprint_snapshot(reader))
+    while reader.read(_BLOCK):
+        pass
+    return DatastoreDetails(**fingerprint).document()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import KW_ONLY, dataclass, field
-from enum import StrEnum
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
@@ -13,18 +12,10 @@ from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
 from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
+from drkit.sources.k3s.details import DatastoreType
 
 _EXISTS_SCRIPT = 'for path; do if [ -e "$path" ]; then echo yes; else echo no; fi; done; k3s --version'
 _BOOTSTRAP_DIGITS = 12
-
-
-class DatastoreType(StrEnum):
-    """The supported datastores."""
-
-    EMBEDDED_ETCD = "embedded-etcd"
-    SQLITE = "sqlite"
-    POSTGRESQL = "postgresql"
-    EXTERNAL_ETCD = "external-etcd"
 
 
 @dataclass(frozen=True)

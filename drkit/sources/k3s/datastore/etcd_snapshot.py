@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from array import array
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from drkit.common.errors import VerificationFailed
 from drkit.sources.k3s.datastore import bbolt
@@ -64,15 +62,6 @@ def fingerprint_snapshot(source: DatabaseInput) -> EtcdFingerprint:
         return _summarize(reader, revisions, digest)
     except bbolt.CorruptDatabase as error:
         raise VerificationFailed(f"the snapshot is damaged: {error}") from error
-
-
-def compare_fingerprints(expected: Mapping[str, Any], actual: Mapping[str, Any]) -> list[str]:
-    """Return a message for each value that differs between two fingerprints of any datastore type."""
-    return [
-        f"{name} is {actual.get(name)!r}, expected {expected.get(name)!r}"
-        for name in sorted({*expected, *actual})
-        if expected.get(name) != actual.get(name)
-    ]
 
 
 class _HashingReader:

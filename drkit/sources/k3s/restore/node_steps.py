@@ -18,7 +18,8 @@ from drkit.restore.extract_files import output_name
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
 from drkit.sources.k3s import referenced_files
-from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.cluster_topology import read_topology
+from drkit.sources.k3s.details import TOPOLOGY, DatastoreType
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.cluster_api import AdminApi
@@ -44,7 +45,7 @@ from drkit.sources.k3s.restore.server_access import TargetMachines, node_success
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import NodeDetails, PendingDataDetails, RestorePlan
-from drkit.vault.points.archive_reader import TOPOLOGY, open_checked, read_topology
+from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 

@@ -26,10 +26,12 @@ from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.sql_session import quote_identifier
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.staging_database import database_exists
 from drkit.sources.postgres.restore.target_database import database_session, maintenance_session
+from drkit.sources.postgres.stored_dump import open_stored_dump
 from drkit.sources.postgres.system_catalog import server_major
-from drkit.vault.points.archive_reader import open_checked, open_stored_dump
+from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 
@@ -229,7 +231,7 @@ def _has_kine_table(server: NetworkDatabase) -> bool:
 
 def _load(server: NetworkDatabase, archive: DatastoreArchive) -> None:
     with database_session(server) as session:
-        major = max(programs.client_major(archive.source.details), server_major(session))
+        major = max(programs.client_major(DumpDetails.of(archive.source)), server_major(session))
     with open_stored_dump(archive.vault, archive.source, Path(gettempdir()), None) as dump:
         # The table must belong to the role that k3s connects as, regardless of its original owner.
         options = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")

@@ -15,7 +15,7 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Operation, Resource
-from drkit.sources.objects.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
+from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
 from drkit.sources.objects.restore.suspend_workloads import (
     controller_identity,
     find_database_clients,

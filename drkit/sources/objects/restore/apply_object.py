@@ -17,12 +17,11 @@ from enum import Enum
 from http import HTTPStatus
 from typing import Final
 
-from drkit.cluster.kube import api_errors, fields
+from drkit.cluster.kube import api_errors, fields, restorable
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
+from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
-from drkit.sources.objects import restorable
-from drkit.sources.objects.restorable import desired_state, strip_generated_fields
 from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, managed_reason
 
 _DELETE_SECONDS: Final = 30.0

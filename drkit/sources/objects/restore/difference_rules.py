@@ -13,14 +13,14 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Resource
-from drkit.common.text_format import printable
-from drkit.sources.objects.restorable import (
+from drkit.cluster.kube.restorable import (
     is_account_token,
     is_finished_job,
     is_status_rebuilt,
     stores_on_nodes,
     was_set_by_client,
 )
+from drkit.common.text_format import printable
 from drkit.sources.objects.restore.apply_object import has_controller_status
 
 _POD_COUNTS: Final = {

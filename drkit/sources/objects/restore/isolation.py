@@ -28,14 +28,13 @@ from typing import Any, Final
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, get_if_exists
+from drkit.cluster.kube.restorable import unbind_claim
 from drkit.common import safe_yaml
 from drkit.common.errors import TargetNotEmpty
 from drkit.providers.provider import REMOVED, ResourceResult
-from drkit.sources.objects import restorable
 from drkit.sources.objects.apply_order import TypedObject
-from drkit.sources.objects.restorable import unbind_claim
 from drkit.sources.objects.restore.suspend_workloads import (
     DEFERRED_CONTROLLERS,
     NamespacedName,

@@ -21,12 +21,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.restorable import SkipRule, is_packaged_chart
 from drkit.common.errors import NoSuchPoint, RestoreFailed, UsageError, VerificationFailed
-from drkit.sources.objects import apply_order, restorable
+from drkit.sources.objects import apply_order
 from drkit.sources.objects.apply_order import ApplyPhase, TypedObject
-from drkit.sources.objects.restorable import SkipRule, is_packaged_chart
 from drkit.sources.objects.restore.owners import Dependent
 from drkit.sources.objects.spool import Spool, SpooledItem
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_items
 from drkit.common.clock import parse_timestamp
 from drkit.common.config.patch_section import ChartPatch, ObjectPatch
@@ -29,8 +29,9 @@ from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.k3s.restore.cluster_api import AdminApi
 from drkit.sources.k3s.restore.node_steps import NODE_READY_SECONDS
 from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors
-from drkit.sources.objects import partial_manifests, read_export, restorable
+from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.apply_order import ApplyPhase, TypedObject, can_be_operator
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.isolation import (
@@ -135,7 +136,7 @@ class BackedUpObjects:
     def _read_all(self) -> Iterator[TypedObject]:
         source = self.source
         with open_checked(self._vaults[source.vault], source) as reader:
-            yield from read_export.read_raw_objects(reader.read, source.details)
+            yield from read_export.read_raw_objects(reader.read, ExportDetails.of(source))
             while reader.read(_BLOCK_BYTES):
                 pass
         yield from partial_manifests.earlier_objects(self._vaults, source, self.warnings.append)
@@ -360,7 +361,7 @@ class ObjectSteps:
             _restore_owners(api, self._dependents(cnpg_owned=False), call)
         objects, admit = self._backup.load(), self._admission_filter(call)
         if not self._fresh:  # kinds from an older export cannot be compared with the snapshot
-            kinds = set(read_export.exported_kinds(self._backup.source.details).values())
+            kinds = set(read_export.exported_kinds(ExportDetails.of(self._backup.source)).values())
             objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
         comparison = self._compare(api, objects, lambda obj: self._comparable(obj, admit), refused)
         report_comparison(call, self._context, objects, comparison, refused)

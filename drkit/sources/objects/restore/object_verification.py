@@ -15,23 +15,23 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Final
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, object_diff
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, Resource, get_if_exists, list_if_served
-from drkit.common.errors import KubeRefused
-from drkit.common.text_format import join_truncated
-from drkit.restore.context import RestoreContext
-from drkit.restore.plan.rebuild_spec import MANIFESTS
-from drkit.sources.objects import export, object_diff
-from drkit.sources.objects.export import kind_directory
-from drkit.sources.objects.object_diff import FieldChange, ObjectChange
-from drkit.sources.objects.partial_manifests import unreadable_kinds
-from drkit.sources.objects.restorable import (
+from drkit.cluster.kube.object_diff import FieldChange, ObjectChange
+from drkit.cluster.kube.restorable import (
     SKIPPED_KINDS,
     SkipRule,
     has_unknown_operator,
     is_account_token,
     is_finished_job,
 )
+from drkit.common.errors import KubeRefused
+from drkit.common.text_format import join_truncated
+from drkit.restore.context import RestoreContext
+from drkit.restore.plan.rebuild_spec import MANIFESTS
+from drkit.sources.objects import export
+from drkit.sources.objects.export import kind_directory
+from drkit.sources.objects.partial_manifests import unreadable_kinds
 from drkit.sources.objects.restore import readiness
 from drkit.sources.objects.restore.apply import ApplySummary, Transform
 from drkit.sources.objects.restore.apply_object import with_type_meta

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.sources.objects.restorable import is_finished_job
+from drkit.cluster.kube.restorable import is_finished_job
 from drkit.sources.volumes.volume_claims import Claim
 
 SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.details import DumpDetails
 
 _BIN_DIR_PATTERNS = (
     "/usr/lib/postgresql/*/bin",
@@ -32,10 +32,9 @@ def major_version(version: str) -> int:
     return int(re.split(r"\D", version)[0] or 0)
 
 
-def client_major(details: SourceDetails) -> int:
+def client_major(details: DumpDetails) -> int:
     """Return the oldest version of pg_restore that reads a dump, given the dump's details from the descriptor."""
-    versions = details["versions"]
-    return major_version(versions.get("pg_dump", versions["postgresql"]))
+    return major_version(details.versions.pg_dump or details.versions.postgresql)
 
 
 def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:

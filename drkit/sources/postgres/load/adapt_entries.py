@@ -6,9 +6,9 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import extensions
 from drkit.sources.postgres.client.sql_session import SqlSession, split_identifiers
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_newer_servers
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.refused_rows import allow_nulls_statement
@@ -72,11 +72,11 @@ class EntryAdapter:
         warnings: receives a message for each tablespace and collation that is replaced.
     """
 
-    def __init__(self, toc: Toc, session: SqlSession, details: SourceDetails, warnings: list[str]) -> None:
+    def __init__(self, toc: Toc, session: SqlSession, details: DumpDetails, warnings: list[str]) -> None:
         self._toc, self._session, self._details, self._warnings = toc, session, details, warnings
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
-        tables = details["fingerprint"]["tables"]
+        tables = details.tables
         self._tables = {split_identifiers(name): name for name in tables}
         self._plain_tables = {key: name for key, name in self._tables.items() if "partition_of" not in tables[name]}
         missing = {toc.text(entry.tablespace) for entry in toc.entries} - self._tablespaces
@@ -97,7 +97,7 @@ class EntryAdapter:
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
         table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
-        if nullable := self._details["fingerprint"]["tables"].get(table, {}).get("nullable"):
+        if nullable := self._details.tables.get(table, {}).get("nullable"):
             entry = replace(
                 entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
             )
@@ -144,9 +144,9 @@ class EntryAdapter:
         settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
         if is_refresh:
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
-        elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
-            settings["lc_monetary"] = self._details["session"]["lc_monetary"]
-        if entry.kind == TABLE_DATA and self._details["encoding"] == "SQL_ASCII":
+        elif "lc_monetary" in self._details.session:  # amounts are read as pg_dump wrote them
+            settings["lc_monetary"] = self._details.session["lc_monetary"]
+        if entry.kind == TABLE_DATA and self._details.encoding == "SQL_ASCII":
             settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
         settings["client_min_messages"] = "error"  # a function may warn about every row
         return set_statement(settings, local=True)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.sql_session import SqlSession, quote_literal
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry
 
 _SUSPEND_LOGIN_TRIGGERS = b"""
@@ -63,16 +63,16 @@ _RESUME = """do $$ declare timescaledb regnamespace; begin
 end $$"""
 
 
-def suspend(toc: Toc, entry: TocEntry, details: SourceDetails, *, is_superuser: bool) -> TocEntry:
+def suspend(toc: Toc, entry: TocEntry, details: DumpDetails, *, is_superuser: bool) -> TocEntry:
     """Return the entry, changed so that what it restores does not write to tables."""
     if entry.kind == "EVENT TRIGGER" and b" ON login\n" in entry.definition:
         return replace(entry, definition=entry.definition + _SUSPEND_LOGIN_TRIGGERS)
     if entry.kind == "EXTENSION" and entry.tag == b"timescaledb":  # its catalog fits only the version that was dumped
-        version = toc.encode(f" VERSION {quote_literal(details['versions']['extensions']['timescaledb'])};")
+        version = toc.encode(f" VERSION {quote_literal(details.versions.extensions['timescaledb'])};")
         return replace(entry, definition=entry.definition.rstrip(b";\n") + version + _SUSPEND_TIMESCALEDB)
     if entry.kind == "MATERIALIZED VIEW DATA":
         return replace(entry, definition=_COUNT_WRITES + entry.definition + _REFUSE_WRITES)
-    has_cron = is_superuser and "pg_cron" in details["versions"]["extensions"]
+    has_cron = is_superuser and "pg_cron" in details.versions.extensions
     if has_cron and entry.kind == TABLE_DATA and toc.name(entry) == ("cron", "job"):
         return replace(entry, copy=_SUSPEND_CRON + entry.copy.replace(b"COPY cron.job ", b"COPY cron.drkit_jobs "))
     return entry

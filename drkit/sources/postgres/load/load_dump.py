@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 
-from drkit.common.disclosure.sql_text import public_statement
-from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import extensions
 from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, split_identifiers, try_statement
+from drkit.sources.postgres.client.sql_text import public_statement
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import (
     DATA,
     GENERATED_VALUES,
@@ -136,11 +136,11 @@ class DumpLoad:
         details: the dump's details from the descriptor.
     """
 
-    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: SourceDetails) -> None:
+    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: DumpDetails) -> None:
         self._dump, self._program, self._session, self._details = dump, program, session, details
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
-        self._tables = {split_identifiers(name): name for name in details["fingerprint"]["tables"]}
+        self._tables = {split_identifiers(name): name for name in details.tables}
         self.result = LoadResult()
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         if session.execute("select 1 from pg_default_acl").fetchall():
@@ -478,7 +478,7 @@ class DumpLoad:
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
         if entry.kind in (TABLE_DATA, SEQUENCE_SET):
-            recorded = self._details["fingerprint"]["tables" if entry.kind == TABLE_DATA else "sequences"]
+            recorded = self._details.fingerprint["tables" if entry.kind == TABLE_DATA else "sequences"]
             for key in recorded:
                 if split_identifiers(key) == self._toc.name(entry):
                     self.result.missing[key] = recorded[key]["rows"] if entry.kind == TABLE_DATA else 0

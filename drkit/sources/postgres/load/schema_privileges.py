@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import Toc
 from drkit.sources.postgres.extensions import installed_versions
 from drkit.sources.postgres.load.load_role import ROLE_PREFIX
@@ -60,9 +60,9 @@ class SchemaPrivileges:
         details: the dump's details from the descriptor.
     """
 
-    def __init__(self, session: SqlSession, toc: Toc, details: SourceDetails) -> None:
+    def __init__(self, session: SqlSession, toc: Toc, details: DumpDetails) -> None:
         self._session, self._toc, self._details = session, toc, details
-        self._original: Schemas = details.get("schemas", {})  # absent from older backups
+        self._original: Schemas = details.schemas
         self._prepared: set[str] = set()
         self._revocations: list[str] = []
 
@@ -83,7 +83,7 @@ class SchemaPrivileges:
         """
         if self._session.execute(_IS_CLOSED).fetchall():
             self._add_missing_grants()
-        public, owner = self._original.get("public", {}), self._details["properties"]["owner"]
+        public, owner = self._original.get("public", {}), self._details.properties["owner"]
         if public.get("owner") == _DATABASE_OWNER:
             privileges = [privilege for privilege in _PRIVILEGES if [owner, privilege] not in public["grants"]]
             self._revocations += self._lend([("public", owner)], privileges)
@@ -109,7 +109,7 @@ class SchemaPrivileges:
         existing = read_schemas(self._session)
         ((user,),) = self._session.execute("select current_user")
         # The owner of a schema controls the extensions in it, and must not get those that the original did not have.
-        has_others = not installed_versions(self._session).keys() <= self._details["versions"]["extensions"].keys()
+        has_others = not installed_versions(self._session).keys() <= self._details.versions.extensions.keys()
         for name in sorted(self._prepared & existing.keys()):
             owner = self._original[name]["owner"]
             if existing[name]["owner"] == user != owner and (owner == _DATABASE_OWNER or not has_others):

@@ -25,7 +25,6 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
-from drkit.common.source_details import SourceDetails
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
@@ -39,7 +38,7 @@ _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replicat
 
 
 def remove_old_cluster(
-    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, SourceDetails], restore_id: str
+    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, dict[str, Any]], restore_id: str
 ) -> tuple[str, ...]:
     """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 

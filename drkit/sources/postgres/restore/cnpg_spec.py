@@ -16,8 +16,7 @@ from typing import Any, Final
 from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.common.source_details import SourceDetails
-from drkit.sources.objects.restorable import strip_generated_fields
+from drkit.cluster.kube.restorable import strip_generated_fields
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
 APPLIED_AFTER_LOAD: Final = frozenset(
@@ -60,7 +59,7 @@ class ReplacementCluster:
 
 
 def build_replacement(
-    original: Object, secrets: Iterable[Object], databases: Mapping[str, SourceDetails], restore_id: str
+    original: Object, secrets: Iterable[Object], databases: Mapping[str, dict[str, Any]], restore_id: str
 ) -> ReplacementCluster:
     """Derive the replacement from the original Cluster.
 
@@ -120,7 +119,7 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
     return login
 
 
-def _locale_options(details: SourceDetails) -> Object:
+def _locale_options(details: dict[str, Any]) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
     original = fields.mapping(details, "properties")
     if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
@@ -179,7 +178,7 @@ def postgres_major(cluster: Object) -> int | None:
     return int(tag[1]) if tag else None
 
 
-def find_incompatibilities(cluster: Object, databases: Mapping[str, SourceDetails]) -> list[str]:
+def find_incompatibilities(cluster: Object, databases: Mapping[str, dict[str, Any]]) -> list[str]:
     """Return the reasons why the dumps cannot be loaded into a Cluster: its version or its volume size.
 
     Args:

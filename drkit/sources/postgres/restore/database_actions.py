@@ -25,11 +25,11 @@ from drkit.sources.postgres.restore.cnpg_clone import unless_cloned
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.sources.postgres.stored_dump import read_globals
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.step_graph import DatabaseDetails, RestorePlan, RolesDetails, Step
-from drkit.vault.points.archive_reader import read_globals
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 

@@ -29,6 +29,7 @@ from drkit.sources.postgres.client.sql_session import (
     quote_literal,
     try_statement,
 )
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.restore.staging_database import (
@@ -59,7 +60,7 @@ from drkit.sources.postgres.restore.target_database import (
     wait_for_replicas,
 )
 from drkit.sources.postgres.source_settings import owner_settings, set_statement
-from drkit.vault.points.archive_reader import open_stored_dump
+from drkit.sources.postgres.stored_dump import open_stored_dump
 from drkit.vault.vault import Vault
 
 _LOCK_KEY = 0x64726B6974
@@ -366,7 +367,7 @@ class _DatabaseLoad:
             is_partial = self.resumed and find_marker(session)
             if not is_partial:
                 has_objects = self.resumed and system_catalog.list_user_objects(session)
-                if has_objects and not fingerprints.compare_restored(session, self.database.source.details):
+                if has_objects and not fingerprints.compare_restored(session, DumpDetails.of(self.database.source)):
                     return LoadResult()
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
@@ -400,14 +401,14 @@ class _DatabaseLoad:
         _require_complete(self.server, load.result.refused, strict=self.strict)
 
     def _major(self, session: SqlSession) -> int:
-        return max(system_catalog.server_major(session), client_major(self.database.source.details))
+        return max(system_catalog.server_major(session), client_major(DumpDetails.of(self.database.source)))
 
     @contextmanager
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
         source, origin = self.database.source, self.origin
         program = server.pg_restore(self._major(session))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
-            yield DumpLoad(dump, program, session, source.details)
+            yield DumpLoad(dump, program, session, DumpDetails.of(source))
 
 
 def analyze_database(database: TargetDatabase) -> list[str]:
@@ -419,7 +420,7 @@ def analyze_database(database: TargetDatabase) -> list[str]:
             warnings = []
             for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
                 # ANALYZE evaluates the expressions of indexes and statistics.
-                settings = owner_settings(database.source.details, owner=owner, schema=schema)
+                settings = owner_settings(DumpDetails.of(database.source), owner=owner, schema=schema)
                 session.execute(set_statement(settings, local=False))
                 if try_statement(session, f"analyze {', '.join(tables)}"):
                     reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
@@ -442,8 +443,8 @@ def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None 
     def step(server: DatabaseServer, _: int) -> list[str]:
         restored = _staging_or_final(server)
         with database_session(restored) as session:
-            mismatches = fingerprints.compare_restored(session, database.source.details, missing)
-            warnings = fingerprints.compare_computed(session, database.source.details)
+            mismatches = fingerprints.compare_restored(session, DumpDetails.of(database.source), missing)
+            warnings = fingerprints.compare_computed(session, DumpDetails.of(database.source))
             if not mismatches:
                 mark_verified(session, server)
                 wait_for_replicas(session)

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import Any, BinaryIO, cast
 
 from pydantic import TypeAdapter
 
@@ -23,7 +23,6 @@ from drkit.common import process, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
-from drkit.common.source_details import SourceDetails
 from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.connection import libpq_environment
@@ -242,7 +241,7 @@ class PointInTimeRecovery:
             point = archive_names.new_point_id(recovered.time.astimezone(UTC))
             directory = self._locks.enter_context(state.owned_directory(self._root, f"{point}."))
             sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
-            details: SourceDetails = {"passwords": True}
+            details: dict[str, Any] = {"passwords": True}
             if physical and cluster and cluster.databases is None:
                 details["physical"] = _export_files(scratch, directory, window)
             options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
@@ -263,7 +262,7 @@ class PointInTimeRecovery:
             present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
         databases = {f"database/{choice.stream}/{name}": name for name in present} if is_cnpg else {}
         # The planner recognizes the databases of CloudNativePG by this detail.
-        instance: SourceDetails = {"instance": {"role": RECOVERED}} if is_cnpg else {}
+        instance: dict[str, Any] = {"instance": {"role": RECOVERED}} if is_cnpg else {}
         sources = []
         for source, name in {**choice.databases, **databases}.items():
             if not self._is_selected(source):
@@ -282,9 +281,7 @@ class PointInTimeRecovery:
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
         checksums = self._archive.config.proofs == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, checksums=checksums) as dump:
-            return replace(
-                _save_source(dump, source, "database.dump", directory), details=cast("SourceDetails", dump.details())
-            )
+            return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
 
 
 def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:

@@ -18,13 +18,14 @@ from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.client.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry, list_items
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.owner_code import choose_role, restricted_script
 from drkit.sources.postgres.restore.target_database import TargetDatabase, current_server, database_session, fetch_one
 from drkit.sources.postgres.source_settings import owner_settings
+from drkit.sources.postgres.stored_dump import open_stored_dump
 from drkit.sources.postgres.system_catalog import server_major
-from drkit.vault.points.archive_reader import open_stored_dump
 from drkit.vault.points.descriptor import SourceEntry
 
 _TEMP_TABLE = "pg_temp.drkit_rows"
@@ -79,11 +80,11 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
     with database_session(server) as session:
         if taken := fetch_one(session, find_new)[0]:
             raise TargetNotEmpty(f"{server.display_name} already has {taken}", "choose another name with --as")
-        program = server.pg_restore(max(server_major(session), client_major(source.details)))
+        program = server.pg_restore(max(server_major(session), client_major(DumpDetails.of(source))))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             toc = dump.toc
             table = next(entry for entry in toc.entries if entry.kind == "TABLE" and toc.name(entry) == old)
-            settings = owner_settings(source.details, owner=toc.text(table.owner), schema=old[0])
+            settings = owner_settings(DumpDetails.of(source), owner=toc.text(table.owner), schema=old[0])
             if "lc_monetary" in source.details["session"]:
                 settings["lc_monetary"] = source.details["session"]["lc_monetary"]
             data = [  # the definition is a comment, which a table's name can end if pg_dump is older than August 2025

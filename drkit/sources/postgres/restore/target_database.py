@@ -30,6 +30,7 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     quote_literal,
 )
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import PgRestore
 from drkit.sources.postgres.restore.staging_database import database_exists
 from drkit.sources.postgres.source_settings import neutralize_session
@@ -123,11 +124,13 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
             f"restore into PostgreSQL {database.major} or newer",
         )
     details = database.source.details
-    server.check_can_load(max(major, client_major(details)), details["dump_format"], details.get("disk_bytes"))
+    server.check_can_load(
+        max(major, client_major(DumpDetails.model_validate(details))), details["dump_format"], details.get("disk_bytes")
+    )
 
 
 def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    if missing := extensions.list_missing(session, database.source.details):
+    if missing := extensions.list_missing(session, DumpDetails.of(database.source)):
         raise PreflightFailed(
             f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
             "install their packages on that server; or restore all other tables with --accept-incomplete",

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
 from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.sql_text import public_messages
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"

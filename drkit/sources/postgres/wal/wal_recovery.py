@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.client.sql_text import public_reason
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import (
     FULL,

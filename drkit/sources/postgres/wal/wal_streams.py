@@ -28,11 +28,11 @@ from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Database, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
-from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import SqlSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.wal.replication import WalPrimary
 
 _RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"

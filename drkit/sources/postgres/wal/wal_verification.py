@@ -21,11 +21,11 @@ from itertools import pairwise
 from drkit.backup.verify_results import VerifyResults
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import NoSuchPoint
-from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.replication import WalMark
@@ -61,7 +61,7 @@ class _KnownRows:
 
     time: datetime
     database: str
-    details: SourceDetails
+    details: DumpDetails
 
 
 def verify_archive(
@@ -167,11 +167,11 @@ def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[Re
         if point.created < since or databases.keys().isdisjoint(source.name for source in point.complete_sources):
             continue
         for source in open_descriptor(point, archive.vaults, verifier).sources:
-            if source.name in databases and source.details.get("snapshot") and source.details["fingerprint"]["tables"]:
+            if source.name in databases and (details := DumpDetails.of(source)).snapshot and details.tables:
                 with suppress(ValueError, TypeError):  # the server has reported something that is not a time
-                    time = datetime.fromisoformat(source.details["snapshot"]["time"])
+                    time = datetime.fromisoformat(details.snapshot["time"])
                     if any(before.time <= time <= after.time for before, after in periods):
-                        dumps.append(_KnownRows(time, databases[source.name], source.details))
+                        dumps.append(_KnownRows(time, databases[source.name], details))
     return dumps
 
 
@@ -188,18 +188,18 @@ def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence
         fingerprints.prepare_session(session)
         count, differences = compare_with_dump(session, dump.details)
     label = f"{stream}, recovered to {format_timestamp_ms(dump.time)}"
-    total = len(dump.details["fingerprint"]["tables"])
+    total = len(dump.details.tables)
     archive.reporter.note(f"{label}: compared {count} of {total} tables of {dump.database} with a dump from that time")
     return [f"{label}: {dump.database}: {difference}" for difference in differences]
 
 
-def compare_with_dump(session: ManagedSession, details: SourceDetails) -> tuple[int, list[str]]:
+def compare_with_dump(session: ManagedSession, details: DumpDetails) -> tuple[int, list[str]]:
     """Return the number of compared tables and their differences, in a database recovered to the time of a dump."""
     # This comes first, because reading a table prunes the headers of its deleted rows.
-    skipped = _changed_since(session, int(details["snapshot"]["xmin"]))
+    skipped = _changed_since(session, int(details.snapshot["xmin"]))
     skipped |= {name for (name,) in session.execute(f"{_TABLES} and relpersistence = 'u'")}
-    expected = {name: table for name, table in details["fingerprint"]["tables"].items() if name not in skipped}
-    session.execute(set_statement(details["session"], local=False))
+    expected = {name: table for name, table in details.tables.items() if name not in skipped}
+    session.execute(set_statement(details.session, local=False))
     checksums = any("checksum" in table for table in expected.values())
     tables = fingerprints.take_fingerprint(session, checksums=checksums, original=details)["tables"]
     actual = {name: table for name, table in tables.items() if name not in skipped}

@@ -1,39 +1,21 @@
-"""Deep verification of one source.
-
-A database or a role dump is restored into a scratch PostgreSQL server and compared with the archive. Every other
-archive is parsed, and its contents are compared with the fingerprint in the descriptor.
-"""
+"""Deep verification of a dump: restore it into a scratch server, and compare the result with the archive."""
 
 from __future__ import annotations
 
-import json
 import re
 import threading
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass
-from pathlib import Path
-from tempfile import gettempdir
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from typing import IO, TYPE_CHECKING, Any
 
-from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
-from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.process import PipedProcess
 from drkit.common.progress import Task
-from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import first_lines
-from drkit.sources.commands import presets
-from drkit.sources.commands.presets import PRESETS
-from drkit.sources.k3s import file_archive
-from drkit.sources.k3s.cluster_topology import topology_details
-from drkit.sources.k3s.datastore import etcd_snapshot
-from drkit.sources.k3s.datastore.detect import DatastoreType
-from drkit.sources.k3s.datastore.embedded_datastores import fingerprint_sqlite
-from drkit.sources.objects import read_export
-from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
+from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.connection import Dsn, Login, libpq_environment
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.sources.postgres.client.sql_session import (
@@ -42,12 +24,16 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     try_statement,
 )
+from drkit.sources.postgres.client.sql_text import public_reason
+from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
+from drkit.sources.postgres.scratch import start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
-from drkit.sources.volumes import volume_archive
-from drkit.vault.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
+from drkit.sources.postgres.stored_dump import read_globals, unpack_dump
+from drkit.steps.source_kind import VerifyCall
+from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 
@@ -69,144 +55,62 @@ DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
 
 
-@dataclass(frozen=True)
-class ContentReport:
-    """The problems and informational notes about an archive's contents."""
-
-    problems: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-    refused: tuple[str, ...] = ()
-    """The objects that a restore would leave out, although the archive is intact."""
-
-
-def verify_contents(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport | None:
-    """Compare an archive's contents with its descriptor entry. Return None for other kinds of source.
-
-    If ``api`` is given, manifests are also applied to that cluster as a dry run.
-
-    Raises:
-        VerificationFailed: the archive does not match its descriptor.
-    """
-    if source.kind == "manifests":
-        return _check_manifests(vault, source, api)
-    check = _CHECKS.get(source.kind)
-    return check(vault, source) if check else None
-
-
-def _check_manifests(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:
-    with open_checked(vault, source) as reader:
-        exported = read_export.read_raw_objects(reader.read, source.details)
-        if api is None:
-            for _ in exported:
-                pass
-            return ContentReport()
-        result = dry_run_objects(api, read_export.restorable_objects(exported))
-    refused = [
-        f"{api.server} refuses {item.kind} {item.namespace}/{item.name}: {item.reason}" for item in result.refused
-    ]
-    notes = [f"{source.name}: {result.accepted} objects are accepted by {api.server}"]
-    if result.skipped:
-        notes.append(f"{source.name}: {len(result.skipped)} objects skipped: a dry run cannot test them")
-    return ContentReport(tuple(first_lines(refused, _MAX_SHOWN)), tuple(notes))
-
-
-def _check_topology(vault: Vault, source: SourceEntry) -> ContentReport:
-    blocks: list[bytes] = []
-    stream_archive(vault, source, blocks.append)
-    try:
-        counts = topology_details(json.loads(b"".join(blocks)))["counts"]
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no topology") from error
-    expected = source.details.get("counts")
-    return ContentReport() if counts == expected else ContentReport((f"found {counts}, expected {expected}",))
-
-
-def _check_datastore(vault: Vault, source: SourceEntry) -> ContentReport:
-    with open_checked(vault, source) as reader:
-        if source.details.get("datastore") == DatastoreType.SQLITE:
-            actual = asdict(fingerprint_sqlite(reader, Path(gettempdir())))
-        else:
-            actual = asdict(etcd_snapshot.fingerprint_snapshot(reader))
-        while reader.read(_BLOCK):
-            pass
-    actual = {name: list(value) if isinstance(value, tuple) else value for name, value in actual.items()}
-    return _compare_details(source, actual)
-
-
-def _compare_details(source: SourceEntry, actual: Mapping[str, Any]) -> ContentReport:
-    expected = {name: source.details.get(name) for name in actual}
-    return ContentReport(tuple(etcd_snapshot.compare_fingerprints(expected, actual)))
-
-
-def _check_server_files(vault: Vault, source: SourceEntry) -> ContentReport:
-    with open_checked(vault, source) as reader:
-        actual = file_archive.list_archive(reader)
-    return ContentReport(tuple(file_archive.diff_listings(source.details.get("files", {}), actual)))
-
-
-def _check_volume(vault: Vault, source: SourceEntry) -> ContentReport:
-    with open_checked(vault, source) as reader:
-        actual = volume_archive.list_archive(reader).details()
-    return _compare_details(source, actual)
-
-
-def _check_command(vault: Vault, source: SourceEntry) -> ContentReport:
-    preset = PRESETS[source.details["entry"].get("preset")].name
-    with open_checked(vault, source) as reader:
-        actual = presets.count_records(preset, reader)
-    expected = {} if preset == "redis" else source.details["counts"]  # the server counted its keys
-    problems = [
-        f"{table}: found {actual.get(table)}, expected {count}"
-        for table, count in expected.items()
-        if actual.get(table) != count
-    ]
-    notes = () if preset == "sqlite" else (f"{source.name}: the dump was read, but not loaded into a server",)
-    return ContentReport(tuple(first_lines(problems, _MAX_SHOWN)), notes)
-
-
-_CHECKS: dict[str, Callable[[Vault, SourceEntry], ContentReport]] = {
-    "command": _check_command,
-    "datastore": _check_datastore,
-    "server-files": _check_server_files,
-    "topology": _check_topology,
-    "volumes": _check_volume,
-}
-
-
-def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
-    """Restore ``source`` into ``scratch``, which is untrusted afterwards, and return the differences.
+def verify_database(call: VerifyCall) -> list[Finding]:
+    """Restore a database, and return the differences and the refused objects.
 
     Raises:
         PreflightFailed: an extension, a locale or a program is missing.
         VerificationFailed: the archive does not match its descriptor, or cannot be restored.
     """
+    details = DumpDetails.of(call.entry)
+    with _scratch_server(call, programs.client_major(details), details.versions.extensions) as scratch:
+        return _restore_and_compare(call, details, scratch)
+
+
+def verify_roles(call: VerifyCall) -> list[Finding]:
+    """Create the roles in a server of the version that the dumps of their server need."""
+    named, cluster = GlobalsDetails.of(call.entry).databases, f"database/{call.entry.name.partition('/')[2]}/"
+    majors = [
+        programs.client_major(DumpDetails.of(dump))
+        for dump in call.descriptor.sources
+        if dump.stored and (dump.name in named or dump.name.startswith(cluster))
+    ]
+    major = max(majors or programs.installed_server_versions(call.config.postgresql.bin_dirs), default=DEFAULT_MAJOR)
+    with _scratch_server(call, major, ()) as scratch:
+        return [Finding(message=text) for text in restore_roles(read_globals(call.vault, call.entry), scratch)]
+
+
+@contextmanager
+def _scratch_server(call: VerifyCall, major: int, needed: Collection[str]) -> Iterator[ScratchServer]:
+    """Start a server for this source alone: a dump can take its server over."""
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
-    try:
-        if is_role_dump(source):
-            return ContentReport(tuple(restore_roles(read_globals(vault, source), scratch)))
-        return _verify_database(vault, source, scratch, task)
-    except (psycopg.Error, StatementFailed) as error:
-        raise VerificationFailed(
-            f"{source.name}: the scratch PostgreSQL failed: {public_reason(str(error))}",
-            "check this machine's free memory and disk space, and the functions that the database's constraints call",
-        ) from None  # the cause may quote rows
+    config = call.config
+    with start.start_for_extensions(major, config.postgresql, config.staging, call.reporter, needed) as scratch:
+        try:
+            yield scratch
+        except (psycopg.Error, StatementFailed) as error:
+            raise VerificationFailed(
+                f"{call.entry.name}: the scratch PostgreSQL failed: {public_reason(str(error))}",
+                "check this machine's free memory and disk space,"
+                " and the functions that the database's constraints call",
+            ) from None  # the cause may quote rows
 
 
-def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
+def _restore_and_compare(call: VerifyCall, details: DumpDetails, scratch: ScratchServer) -> list[Finding]:
+    source = call.entry
     name = f"verify_{source.sha256[:16]}"
     target = scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _require_extensions(server, source)
-        _create_owner_roles(server, source.details["roles"])
-        locale_error = create_scratch_database(server, name, source.details)
+        _create_owner_roles(server, details.roles)
+        locale_error = create_scratch_database(server, name, details)
     with target.connect() as connection:
         session = PsycopgSession(connection)
         session.execute("set search_path = ''")
         neutralize_session(session)
         try:
-            loaded, archived = _load_and_digest(vault, source, scratch, target, session, task)
+            loaded, archived = _load_and_digest(call.vault, source, scratch, target, session, call.task)
         except RestoreFailed as error:
             if preloaded := _NEEDS_PRELOADING.search(error.message):
                 raise PreflightFailed(
@@ -215,22 +119,26 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
                 ) from error
             raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from error
         _require_rows(source, loaded, locale_error)
-        problems = fingerprints.compare_restored(session, source.details)
-        views = fingerprints.compare_computed(session, source.details)
+        problems = fingerprints.compare_restored(session, details)
+        views = fingerprints.compare_computed(session, details)
         if loaded.refused:
             _drop_generated_columns(session, source)
     restored = _digest_restored_data(scratch, source, name, scratch.client("pg_dump"))
     if loaded.refused_extensions:  # their own tables do not exist; all others were counted above
         archived = {table: digest for table, digest in archived.items() if table in restored}
+    for text in views:
+        call.reporter.note(f"{source.name}: {text}")
+    problems += table_digests.diff_digests(archived, restored)
+    return [*(Finding(message=text) for text in problems), *_report_refused(call, loaded, locale_error)]
+
+
+def _report_refused(call: VerifyCall, loaded: LoadResult, locale_error: str) -> list[Finding]:
+    """Return the objects that any server would refuse, and warn of those that only a scratch server does."""
     untested = _untestable_objects(loaded, locale_error)
-    warnings = [f"a scratch server cannot test {item}" for item in untested]
+    for text in first_lines([f"a scratch server cannot test {item}" for item in untested], _MAX_SHOWN):
+        call.reporter.warn(f"{call.entry.name}: {text}")
     refused = [str(item) for item in loaded.refused if item not in untested]
-    return ContentReport(
-        problems=(*problems, *table_digests.diff_digests(archived, restored)),
-        notes=tuple(f"{source.name}: {text}" for text in views),
-        warnings=tuple(f"{source.name}: {text}" for text in first_lines(warnings, _MAX_SHOWN)),
-        refused=tuple(first_lines(refused, _MAX_SHOWN)),
-    )
+    return [Finding(severity=Severity.WARNING, message=text) for text in first_lines(refused, _MAX_SHOWN)]
 
 
 def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedObject]:
@@ -258,7 +166,7 @@ def _may_depend_on(item: RefusedObject, earlier: RefusedObject) -> bool:
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:
     """Keep the generated columns that the load turned into ordinary ones out of the next dump."""
-    for name, table in source.details["fingerprint"]["tables"].items():
+    for name, table in DumpDetails.of(source).tables.items():
         root = table.get("partition_of", [name])[-1]
         for column in table.get("generated", ()):
             try_statement(session, f"alter table {root} drop {quote_identifier(column)} cascade")
@@ -283,7 +191,7 @@ def _require_rows(source: SourceEntry, loaded: LoadResult, locale_error: str) ->
     raise VerificationFailed(f"{source.name} cannot be restored: {reasons}", "fix the source, then: drkit backup")
 
 
-def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: str, details: SourceDetails) -> str:
+def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: str, details: DumpDetails) -> str:
     """Create the database with its original locale, on which constraints and partitions may depend.
 
     Returns:
@@ -291,9 +199,9 @@ def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: s
     """
     import psycopg  # noqa: PLC0415 - see Dsn.connect
 
-    encoding = details["encoding"]
+    encoding = details.encoding
     try:
-        server.execute(system_catalog.create_database_statement(name, encoding, details["properties"]))
+        server.execute(system_catalog.create_database_statement(name, encoding, details.properties))
     except psycopg.Error as error:
         c_locale = {"collate": "C", "ctype": "C", "provider": "libc", "locale": None}
         server.execute(system_catalog.create_database_statement(name, encoding, c_locale))
@@ -302,7 +210,7 @@ def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: s
 
 
 def _require_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceEntry) -> None:
-    if missing := extensions.list_missing(server, source.details):
+    if missing := extensions.list_missing(server, DumpDetails.of(source)):
         raise PreflightFailed(
             f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
             "install their packages for this version; for a container, name an image in postgresql.scratch_image",
@@ -326,7 +234,7 @@ class _BackgroundDigester:
 
     def __init__(self, stream: IO[bytes], source: SourceEntry) -> None:
         self._stream = stream
-        self._digester = table_digests.ScriptDigester(source.details["fingerprint"]["tables"])
+        self._digester = table_digests.ScriptDigester(DumpDetails.of(source).tables)
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
@@ -363,14 +271,14 @@ def _load_and_digest(
 
     with ExitStack() as stack:
         directory = None
-        if source.details["dump_format"] == DIRECTORY_FORMAT:
+        if DumpDetails.of(source).dump_format == DIRECTORY_FORMAT:
             directory = stack.enter_context(unpack_dump(vault, source, scratch.dumps, task))
             # pg_restore may run as the server's user. The enclosing directory is private.
             process.run(["chmod", "--recursive", "a+rX", str(directory.parent)], deadline=_CHMOD_SECONDS)
             argv = [*to_script, str(directory)]
             archived.update(_digest_output("pg_restore", argv, process.clean_environment(), source))
         dump = stack.enter_context(closing(StoredDump(directory or read, source.size)))
-        load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, source.details)
+        load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, DumpDetails.of(source))
         load.load_in_sections(log_in, jobs=1)
     return load.result, archived
 
@@ -401,7 +309,7 @@ def _digest_restored_data(
 ) -> dict[str, table_digests.TableDigest]:
     """Dump and digest the restored data with the session settings of the original dump."""
     with scratch.dsn(name).connect() as connection:
-        connection.execute(set_statement(source.details["session"], local=False))
+        connection.execute(set_statement(DumpDetails.of(source).session, local=False))
         accepted = system_catalog.read_output_settings(connection)
     with libpq_environment(scratch.dsn(name)) as (env, _):
         env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in accepted.items())
@@ -421,19 +329,6 @@ def _digest_output(
     finally:
         sink.stop()
     return digests
-
-
-def is_role_dump(source: SourceEntry) -> bool:
-    """Return whether a source holds the output of pg_dumpall."""
-    return source.kind == "globals" and "digest" in source.details
-
-
-def dumps_from_same_server(source: SourceEntry, sources: Sequence[SourceEntry]) -> list[SourceEntry]:
-    """Return the dumps that come from the same server as the roles."""
-    named = source.details.get("databases", ())
-    cluster = f"database/{source.name.partition('/')[2]}/"
-    dumps = (other for other in sources if "dump_format" in other.details)
-    return [dump for dump in dumps if dump.name in named or dump.name.startswith(cluster)]
 
 
 def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:

@@ -1,0 +1,31 @@
+"""What a recovery point records about a dump that a command has created in a pod."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from drkit.common.config.sections import CommandSourceConfig
+from drkit.steps.source import Details
+
+
+class CommandDetails(Details):
+    """The details of a command's dump."""
+
+    shown = (
+        *("image", "claims", "services", "unit", "counts", "oplog"),
+        *("entry.workload", "entry.name", "entry.container", "entry.preset", "entry.path"),
+    )
+
+    entry: dict[str, Any] = {}
+    """The entry of ``command_sources``, as in ``drkit.yaml``. Its commands may hold secrets."""
+    image: str = ""
+    claims: list[str] = []
+    services: list[str] = []
+    unit: str = "rows"
+    counts: dict[str, int] = {}
+    """The number of records by table."""
+    oplog: bool = False
+
+    @property
+    def settings(self) -> CommandSourceConfig:
+        return CommandSourceConfig.model_validate(self.entry)

@@ -1,0 +1,63 @@
+"""The kind ``command``: dumps that a command creates in a workload's pod. ``presets.py`` has the built-in ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from drkit.common.findings import Finding
+from drkit.common.text_format import first_lines
+from drkit.sources.commands.details import CommandDetails
+from drkit.steps.source import Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import (
+    Counts,
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_mappings,
+    diff_value,
+)
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+
+_MAX_SHOWN = 20
+
+
+class Commands(SourceKind[CommandDetails]):
+    """One dump for each entry of ``command_sources``."""
+
+    name = "command"
+    details = CommandDetails
+    traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        if not call.config.command_sources:
+            return ()
+        from drkit.sources.commands.command_source import CommandSource
+
+        api = call.require_api("command_sources: running commands in pods")
+        return [CommandSource(entry, api) for entry in call.config.command_sources]
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        dump = self.details.of(entry)
+        return {dump.unit: dump.counts, "bytes": {"": entry.size}}
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.commands.presets import PRESETS, count_records
+
+        dump = self.details.of(call.entry)
+        preset = PRESETS[dump.settings.preset]
+        with call.open() as reader:
+            found = count_records(preset.name, reader)
+        if preset.name != "sqlite":
+            call.reporter.note(f"{call.entry.name}: the dump was read, but not loaded into a server")
+        expected = {} if preset.name == "redis" else dump.counts
+        problems = [
+            f"{table}: found {found.get(table)}, expected {count}"
+            for table, count in expected.items()
+            if found.get(table) != count
+        ]
+        return [Finding(message=text) for text in first_lines(problems, _MAX_SHOWN)]
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
+        yield from diff_mappings(new.name, "table", self.details.of(old).counts, self.details.of(new).counts)
+        yield from diff_value(new.name, "bytes", old.size, new.size)

@@ -1,0 +1,59 @@
+"""What a recovery point records about k3s: its datastore, the files of its nodes, and its topology."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from drkit.sources.postgres.details import DumpDetails
+from drkit.steps.source import Details
+
+TOPOLOGY = "topology"
+
+
+class DatastoreType(StrEnum):
+    """The supported datastores."""
+
+    EMBEDDED_ETCD = "embedded-etcd"
+    SQLITE = "sqlite"
+    POSTGRESQL = "postgresql"
+    EXTERNAL_ETCD = "external-etcd"
+
+
+class DatastoreDetails(DumpDetails):
+    """The details of a datastore. Only one in PostgreSQL has the fields of a dump."""
+
+    shown = (*DumpDetails.shown, "datastore", "server", "k3s", "revision", "keys", "rows", "hash", "size", "sha256")
+
+    datastore: DatastoreType = DatastoreType.EMBEDDED_ETCD
+    server: str = ""
+    k3s: str = ""
+    """The version of k3s on ``server``."""
+    # See EtcdFingerprint and SqliteFingerprint.
+    bootstrap: list[str] = []
+    revision: int = 0
+    keys: int = 0
+    rows: int = 0
+    hash: str = ""
+    size: int = 0
+    sha256: str = ""
+
+
+class ServerFilesDetails(Details):
+    """The details of one node's files."""
+
+    shown = ("node", "files", "not_archived")
+
+    node: str = ""
+    files: dict[str, dict[str, str]] = {}
+    """The result of ``file_archive.repack``."""
+    not_archived: list[str] = []
+    """The paths that the configuration of k3s refers to, but that were missing or too large."""
+
+
+class TopologyDetails(Details):
+    """The details of a topology."""
+
+    shown = ("counts",)
+
+    counts: dict[str, int] = {}
+    """The number of resources by type."""

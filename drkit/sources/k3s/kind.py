@@ -1,0 +1,115 @@
+"""The kinds ``datastore``, ``server-files`` and ``topology``: what is needed to rebuild k3s itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from drkit.common.clock import SystemClock
+from drkit.common.findings import Finding
+from drkit.sources.k3s.details import TOPOLOGY, DatastoreDetails, DatastoreType, ServerFilesDetails, TopologyDetails
+from drkit.sources.postgres.kind import Databases
+from drkit.steps.source import Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import (
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_mappings,
+    diff_value,
+)
+from drkit.vault.points import archive_names
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+from drkit.vault.vault import Vault
+
+
+class Datastore(SourceKind[DatastoreDetails]):
+    """A snapshot of etcd, a copy of SQLite, or a dump of PostgreSQL, which is treated like any other dump."""
+
+    name = "datastore"
+    details = DatastoreDetails
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        config = call.config
+        if not config.cluster.is_configured:
+            return ()
+        from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+
+        label = archive_names.new_point_id(SystemClock().now())
+        return [DatastoreSource(call.servers, label, tuple(config.postgresql.bin_dirs), vaults=config.cluster.vaults)]
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.k3s.datastore.datastore_source import fingerprint_datastore
+
+        datastore = self.details.of(call.entry).datastore
+        if datastore is DatastoreType.POSTGRESQL:
+            return Databases().verify(call)
+        with call.open() as reader:
+            return call.compare(fingerprint_datastore(datastore, reader))
+
+    def summarize(self, entry: SourceEntry) -> str:
+        return Databases().summarize(entry)
+
+    def describe(self, entry: SourceEntry) -> Iterable[str]:
+        return Databases().describe(entry)
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
+        # The size of a datastore changes all the time.
+        yield from (change for change in Databases().diff(old, new) if change.item != "bytes")
+        yield from diff_value(new.name, "k3s", self.details.of(old).k3s, self.details.of(new).k3s)
+
+
+class ServerFiles(SourceKind[ServerFilesDetails]):
+    """The configuration, tokens and certificates of k3s on each node."""
+
+    name = "server-files"
+    details = ServerFilesDetails
+    traits = SourceTraits(removable=True, listed_through=("manifests",))
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        if not call.nodes:
+            return ()
+        from drkit.sources.k3s.server_files import ServerFilesSource
+
+        extra, vaults = tuple(call.config.server_files.extra), call.config.cluster.vaults
+        return [ServerFilesSource(node, extra if node in call.servers else (), vaults=vaults) for node in call.nodes]
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.k3s.file_archive import diff_listings, list_archive
+
+        with call.open() as reader:
+            found = list_archive(reader)
+        return [Finding(message=change) for change in diff_listings(self.details.of(call.entry).files, found)]
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        """Report only the paths, because the contents may be secret."""
+        changes = diff_mappings(new.name, "", self.details.of(old).files, self.details.of(new).files)
+        return [change.replace(before=None, after=None) for change in changes]
+
+
+class Topology(SourceKind[TopologyDetails]):
+    """The nodes and the infrastructure around them."""
+
+    name = TOPOLOGY
+    details = TopologyDetails
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        cluster = call.config.cluster
+        if not cluster.is_configured:
+            return ()
+        from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
+
+        return [TopologySource(call.api, call.nodes, project_reader(cluster), vaults=cluster.vaults)]
+
+    def verify(self, call: VerifyCall) -> Iterator[Finding]:
+        from drkit.sources.k3s.cluster_topology import count_stored_resources
+
+        found, expected = count_stored_resources(call.vault, call.entry), self.details.of(call.entry).counts
+        if found != expected:
+            yield Finding(message=f"found {found}, expected {expected}")
+
+    def diff_archives(
+        self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
+    ) -> Iterable[PointDifference]:
+        from drkit.sources.k3s.topology_diff import diff_topology
+
+        return diff_topology(old, new, vaults)

@@ -1,0 +1,71 @@
+"""The differences between two topologies, by resource and field."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from drkit.common.disclosure.hidden_values import HIDDEN
+from drkit.steps.source_kind import PointDifference, diff_mappings
+from drkit.vault.points import archive_reader
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
+
+IDENTIFYING_FIELDS = ("name", "key", "type", "id")
+"""List entries are matched by the first of these fields that is present and unique in all entries."""
+
+
+def diff_topology(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
+    """Read and compare two stored topologies."""
+    before, after = (group_by_resource(archive_reader.read_json_archive(vaults, source)) for source in (old, new))
+    changes: list[PointDifference] = []
+    for resource in sorted(before.keys() | after.keys()):
+        if resource in before and resource in after:
+            changes += map(_hide_annotation, diff_mappings(new.name, resource, before[resource], after[resource]))
+        else:
+            changes.append(
+                PointDifference(source=new.name, item=resource, change="added" if resource in after else "removed")
+            )
+    return changes
+
+
+def _hide_annotation(change: PointDifference) -> PointDifference:
+    """Hide the one free-form part of a topology. k3s copies its arguments and environment into annotations."""
+    if " annotations." not in change.item:
+        return change
+    return change.replace(before=change.before and HIDDEN, after=change.after and HIDDEN)
+
+
+def group_by_resource(document: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Group a document's values by the first list entry on their path.
+
+    ``nodes[k3s-w1].labels.zone`` is ``labels.zone`` of ``nodes[k3s-w1]``. Values outside any list have the key ``""``.
+    """
+    resources: dict[str, dict[str, Any]] = {}
+    for path, value in flatten_document(document):
+        head, bracket, rest = path.partition("]")
+        resource, field = (head + bracket, rest.lstrip(".")) if bracket else ("", path)
+        resources.setdefault(resource, {})[field] = value
+    return resources
+
+
+def flatten_document(document: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each leaf value with its path, such as ``nodes[k3s-w1].labels.zone``."""
+    if isinstance(document, dict) and document:
+        for key in sorted(document):
+            yield from flatten_document(document[key], f"{path}.{key}" if path else str(key))
+    elif isinstance(document, list) and document:
+        for name, entry in _identify_entries(document):
+            yield from flatten_document(entry, f"{path}[{name}]")
+    else:
+        yield path, document
+
+
+def _identify_entries(entries: list[Any]) -> Iterator[tuple[str, Any]]:
+    for field in IDENTIFYING_FIELDS:
+        names = [str(entry.get(field, "")) if isinstance(entry, dict) else "" for entry in entries]
+        if all(names) and len(set(names)) == len(names):
+            yield from zip(names, entries, strict=True)
+            return
+    for position, entry in enumerate(entries):
+        yield str(position), entry

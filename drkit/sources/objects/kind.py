@@ -1,0 +1,56 @@
+"""The kind ``manifests``: the objects of the cluster's API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from drkit.common.findings import Finding
+from drkit.sources.objects.details import ExportDetails
+from drkit.steps.source import Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import (
+    Counts,
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_value,
+)
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+from drkit.vault.vault import Vault
+
+_TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
+
+
+class Manifests(SourceKind[ExportDetails]):
+    """One export of every object that the API can list."""
+
+    name = "manifests"
+    details = ExportDetails
+    traits = SourceTraits(usable_if_partial=True)
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        if call.api is None:
+            return ()
+        from drkit.sources.objects.objects_source import ManifestsSource
+
+        return [ManifestsSource(call.api, vaults=call.config.cluster.vaults)]
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        kinds = self.details.of(entry).kinds
+        return {"objects": {name: kind.objects for name, kind in kinds.items() if name not in _TRANSIENT_OBJECTS}}
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.objects.stored_export import verify_export
+
+        return verify_export(call)
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        before, after = (self.details.of(entry).versions.get("kubernetes") for entry in (old, new))
+        return diff_value(new.name, "Kubernetes", before, after)
+
+    def diff_archives(
+        self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
+    ) -> Iterable[PointDifference]:
+        from drkit.sources.objects.stored_export import diff_exports
+
+        return diff_exports(old, new, vaults)

@@ -1,0 +1,101 @@
+"""What a recovery point records about a database, and about the roles of its server."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from drkit.common.config.sections import DATABASES
+from drkit.common.values import Value
+from drkit.steps.source import Details
+from drkit.vault.points.descriptor import SourceTraits
+
+DATABASE_TRAITS = SourceTraits(
+    group=DATABASES, selectors=(DATABASES,), snapshot_at_start=True, removable=True, listed_through=("manifests",)
+)
+# An unreachable server is recorded as one failed database, which also stands for its roles.
+GLOBALS_TRAITS = SourceTraits(
+    group=DATABASES, selectors=(DATABASES, "database"), removable=True, listed_through=("manifests", "database")
+)
+PUBLIC_PROPERTIES = ("owner", "provider", "collate", "ctype", "locale", "tablespace", "connection_limit", "privileges")
+"""A database's settings and its comment may hold secrets."""
+
+
+class DumpVersions(Value):
+    """The versions of the server, of the program that dumped it, and of each extension."""
+
+    postgresql: str = ""
+    pg_dump: str = ""
+    extensions: dict[str, str] = {}
+
+
+class ExtensionUse(Value):
+    """How a database depends on its extensions."""
+
+    schemas: list[str] = []
+    needed_for_rows: list[str] = []
+    tables: dict[str, str] = {}
+    """The extension that each of these tables belongs to."""
+
+
+class DumpDetails(Details):
+    """The details of one database's dump."""
+
+    shown: ClassVar[tuple[str, ...]] = (
+        *("fingerprint", "versions", "schemas", "roles", "owners", "encoding", "disk_bytes", "snapshot"),
+        *("clock_offset_seconds", "server_identity", "dump_format", "instance"),
+        *(f"properties.{name}" for name in PUBLIC_PROPERTIES),
+    )
+
+    fingerprint: dict[str, Any] = {}
+    """See ``fingerprints.Fingerprint``."""
+    versions: DumpVersions = DumpVersions()
+    extensions: ExtensionUse = ExtensionUse()
+    schemas: dict[str, dict[str, Any]] = {}
+    roles: list[str] = []
+    owners: list[str] = []
+    encoding: str = ""
+    disk_bytes: int = 0
+    properties: dict[str, Any] = {}
+    session: dict[str, str] = {}
+    """The session settings that affect the dump's text."""
+    settings: dict[str, dict[str, str]] = {}
+    snapshot: dict[str, Any] = {}
+    """The ``time`` just after it, and ``xmin``, the oldest transaction that it may not see. Empty on a standby."""
+    clock_offset_seconds: int = 0
+    server_identity: str = ""
+    dump_format: str = ""
+    instance: dict[str, str] = {}
+    """The ``pod`` and ``role`` that were dumped. Only a database of CloudNativePG has them."""
+
+    @property
+    def tables(self) -> dict[str, dict[str, Any]]:
+        """The fingerprint of each table."""
+        tables: dict[str, dict[str, Any]] = self.fingerprint.get("tables", {})
+        return tables
+
+    @property
+    def row_counts(self) -> dict[str, int]:
+        return {name: table["rows"] for name, table in self.tables.items()}
+
+    @property
+    def sequence_values(self) -> dict[str, int]:
+        return {name: state[0] for name, state in self.fingerprint.get("sequences", {}).items()}
+
+    @property
+    def large_objects(self) -> int:
+        return int(self.fingerprint.get("large_objects", 0))
+
+
+class GlobalsDetails(Details):
+    """The details of the script with a server's roles."""
+
+    shown = ("passwords", "digest", "databases")
+
+    passwords: bool = False
+    """Whether the roles include their password hashes."""
+    digest: str = ""
+    """The checksum of the statements."""
+    databases: list[str] = []
+    """The sources with a connection string that are on this server."""
+    physical: dict[str, str] = {}
+    """The ``file``, ``image`` and ``architecture`` of a server that a restore has recovered from its WAL."""

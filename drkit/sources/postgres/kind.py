@@ -1,0 +1,105 @@
+"""The kinds ``database`` and ``globals``: PostgreSQL's databases, and the roles of their servers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+
+from drkit.common.config.sections import CnpgDatabase
+from drkit.common.findings import Finding
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
+from drkit.steps.source import Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import (
+    Counts,
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_mappings,
+    diff_value,
+)
+from drkit.vault.points.descriptor import SourceEntry
+
+
+class Databases(SourceKind[DumpDetails]):
+    """One consistent dump of each database, whether CloudNativePG runs it or a connection string reaches it."""
+
+    name = "database"
+    details = DumpDetails
+    traits = DATABASE_TRAITS
+    restores_to_verify = True
+    verified_last = True
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        """Return the databases, each server's followed by its roles."""
+        from drkit.sources.postgres.dsn_databases import dsn_sources
+
+        external = dsn_sources(call.config)
+        for entry in call.config.databases:
+            if isinstance(entry, CnpgDatabase):
+                call.require_api(f"databases: {{cnpg: {entry.cnpg}}}")
+        if call.api is None:
+            return external
+        from drkit.sources.postgres.cnpg_databases import cnpg_sources
+
+        return [*cnpg_sources(call.config, call.api), *external]
+
+    def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
+        from drkit.sources.postgres import final_backup
+
+        return final_backup.read_only(sources)
+
+    def reopen(self, sources: Sequence[Source]) -> list[str]:
+        from drkit.sources.postgres import final_backup
+
+        return final_backup.reopen(sources)
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        dump = self.details.of(entry)
+        return {"rows": dump.row_counts, "large objects": {"": dump.large_objects}, "bytes": {"": entry.size}}
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.postgres.verify_dump import verify_database
+
+        return verify_database(call)
+
+    def summarize(self, entry: SourceEntry) -> str:
+        rows = self.details.of(entry).row_counts
+        return f"{sum(rows.values())} rows in {len(rows)} tables" if rows else ""
+
+    def describe(self, entry: SourceEntry) -> Iterator[str]:
+        dump = self.details.of(entry)
+        if dump.versions.postgresql:
+            yield f"PostgreSQL {dump.versions.postgresql}"
+        for table, rows in dump.row_counts.items():
+            yield f"{rows:>12}  {table}"
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
+        name, before, after = new.name, self.details.of(old), self.details.of(new)
+        yield from diff_mappings(name, "table", before.row_counts, after.row_counts)
+        for table, fingerprint in before.tables.items():
+            checksums = {fingerprint.get("checksum"), after.tables.get(table, {}).get("checksum")}
+            if len(checksums - {None}) > 1:
+                yield PointDifference(source=name, item=f"contents of table {table}")
+        yield from diff_mappings(name, "sequence", before.sequence_values, after.sequence_values)
+        yield from diff_mappings(name, "extension", before.versions.extensions, after.versions.extensions)
+        yield from diff_value(name, "PostgreSQL", before.versions.postgresql, after.versions.postgresql)
+        yield from diff_value(name, "bytes", old.size, new.size)
+        yield from diff_value(name, "large objects", before.large_objects, after.large_objects)
+
+
+class Globals(SourceKind[GlobalsDetails]):
+    """The roles of a server. ``Databases`` discovers them."""
+
+    name = "globals"
+    details = GlobalsDetails
+    traits = GLOBALS_TRAITS
+    restores_to_verify = True
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.postgres.verify_dump import verify_roles
+
+        return verify_roles(call)
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        return diff_value(new.name, "statements", self.details.of(old).digest, self.details.of(new).digest)

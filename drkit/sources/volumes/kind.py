@@ -1,0 +1,50 @@
+"""The kind ``volumes``: the files of PersistentVolumeClaims."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from drkit.common.findings import Finding
+from drkit.sources.volumes.details import VolumeDetails
+from drkit.steps.source import Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import (
+    Counts,
+    PointDifference,
+    SourceKind,
+    VerifyCall,
+    diff_value,
+)
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+
+
+class Volumes(SourceKind[VolumeDetails]):
+    """One tar archive for each claim that the setting ``volumes`` selects."""
+
+    name = "volumes"
+    details = VolumeDetails
+    # A backup of the cluster always has its topology, also when the last claim has been deleted.
+    traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        if not call.config.volumes:
+            return ()
+        from drkit.sources.volumes.volume_source import volume_sources
+
+        nodes = {node.name: node for node in call.nodes}
+        return volume_sources(call.config.volumes, call.require_api("volumes: backing up volumes"), nodes.get)
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        volume = self.details.of(entry)
+        return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        from drkit.sources.volumes.volume_archive import list_archive
+
+        with call.open() as reader:
+            return call.compare(list_archive(reader).details())
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
+        before, after = self.details.of(old), self.details.of(new)
+        yield from diff_value(new.name, "files", before.files, after.files)
+        yield from diff_value(new.name, "digest", before.digest, after.digest)

@@ -1,0 +1,44 @@
+"""What all kinds share while they look for their sources: one API client, and one connection to each node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.nodes.node import Node
+from drkit.common.config.model import Config
+from drkit.common.errors import ConfigurationError
+
+
+@dataclass(frozen=True)
+class DiscoveryCall:
+    """The configuration and the live cluster, if there is one."""
+
+    config: Config
+    api: KubeClient | None = None
+    nodes: tuple[Node, ...] = ()
+    servers: tuple[Node, ...] = ()
+    """The nodes of the control plane."""
+
+    def require_api(self, feature: str) -> KubeClient:
+        """Return the API client, or raise a ``ConfigurationError`` that names the feature."""
+        if self.api is None:
+            raise ConfigurationError(
+                f"{feature} needs the cluster's API, but cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}"
+            )
+        return self.api
+
+
+def start_discovery(config: Config) -> DiscoveryCall:
+    """Connect to the configured cluster, and list its nodes."""
+    cluster = config.cluster
+    if not cluster.is_configured:
+        return DiscoveryCall(config)
+    from drkit.cluster.kube.connect import connect_cluster  # noqa: PLC0415 - slow to import
+    from drkit.cluster.nodes.inventory import cluster_machines, connect_machine  # noqa: PLC0415 - slow to import
+
+    api = connect_cluster(cluster)
+    machines = cluster_machines(cluster, api)
+    nodes = tuple(connect_machine(cluster, machine) for machine in machines)
+    servers = tuple(node for node, machine in zip(nodes, machines, strict=True) if machine.is_server)
+    return DiscoveryCall(config, api, nodes, servers)

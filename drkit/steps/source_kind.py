@@ -1,0 +1,154 @@
+"""``SourceKind``: what the engines ask about one kind of source. ``sources/kinds.py`` lists the kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, TypeVar
+
+from drkit.cluster.kube.api import KubeApi
+from drkit.common.config.model import Config
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter, Task
+from drkit.common.values import Value
+from drkit.steps.source import Details, Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.vault.points.archive_reader import ChecksumReader, discard, open_checked, stream_archive
+from drkit.vault.points.descriptor import Descriptor, SourceEntry, SourceTraits
+from drkit.vault.vault import Vault
+
+D = TypeVar("D", bound=Details)
+Counts = dict[str, dict[str, int]]
+"""The content of a source by unit and item: ``{"rows": {"public.orders": 900}}``. The item ``""`` is the source."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class VerifyCall:
+    """One copy of a source to verify, and the means for that."""
+
+    entry: SourceEntry
+    descriptor: Descriptor
+    vault: Vault
+    config: Config
+    reporter: Reporter
+    task: Task
+    api: KubeApi | None = None
+    """A cluster that may be used for a dry run."""
+
+    def open(self) -> AbstractContextManager[ChecksumReader]:
+        return open_checked(self.vault, self.entry)
+
+    def compare(self, found: Mapping[str, Any]) -> list[Finding]:
+        """Return an error for each of the details that were found in the archive and differ from the recorded ones."""
+        recorded = {name: self.entry.details.get(name) for name in found}
+        return [Finding(message=text) for text in compare_fingerprints(recorded, found)]
+
+
+class PointDifference(Value):
+    """One item of a source that was ``added``, ``removed`` or ``changed``."""
+
+    source: str
+    item: str
+    change: str = "changed"
+    before: Any = None
+    after: Any = None
+
+
+class SourceKind(Generic[D]):
+    """Everything that drkit knows about one kind of source. The defaults treat a source as an opaque file.
+
+    Every command imports all kinds, so a kind imports the code that does the work inside its methods.
+    """
+
+    name: ClassVar[str]
+    """The first segment of the names of its sources."""
+    details: type[D]
+    traits: ClassVar[SourceTraits] = SourceTraits()
+    restores_to_verify: ClassVar[bool] = False
+    """Whether ``verify`` loads the source into a scratch server, instead of only reading it."""
+    verified_last: ClassVar[bool] = False
+    """Whether ``verify`` is so slow that other kinds go first."""
+
+    # Backup
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        """Return the sources that exist now. If they cannot be listed, return one that fails when it is opened.
+
+        Raises:
+            ConfigurationError: a setting or a secret is missing or invalid.
+        """
+        return ()
+
+    def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
+        """Stop the writes to its sources for ``backup --final``. They stay stopped if the block succeeds."""
+        return nullcontext()
+
+    def reopen(self, sources: Sequence[Source]) -> list[str]:
+        """Revert ``read_only``, and return the names of the sources that were read-only."""
+        return []
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        """Return the content whose shrinkage is reported. Without any unit, the kind is not watched."""
+        return {}
+
+    # Verification
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        """Read a source to its end. Return an error for each mismatch, and a warning for what a restore leaves out.
+
+        Raises:
+            VerificationFailed: the archive is damaged.
+            PreflightFailed: this machine cannot test the source.
+        """
+        stream_archive(call.vault, call.entry, discard, call.task)
+        return ()
+
+    # What the user sees
+
+    def summarize(self, entry: SourceEntry) -> str:
+        """Return a few words about the content, for the output of ``drkit backup``."""
+        return ""
+
+    def describe(self, entry: SourceEntry) -> Iterable[str]:
+        """Return lines about the content, for ``drkit points show``."""
+        return ()
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        """Compare the details of two complete backups of a source."""
+        return ()
+
+    def diff_archives(
+        self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
+    ) -> Iterable[PointDifference]:
+        """Return the further differences that only the contents of two archives show."""
+        return ()
+
+
+def diff_mappings(source: str, prefix: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> list[PointDifference]:
+    """Return the differences between two mappings, each labeled with ``prefix`` and its key."""
+    return [
+        PointDifference(
+            source=source,
+            item=f"{prefix} {key}".strip(),
+            change="added" if key not in old else "removed" if key not in new else "changed",
+            before=old.get(key),
+            after=new.get(key),
+        )
+        for key in sorted(old.keys() | new.keys())
+        if key not in old or key not in new or old[key] != new[key]
+    ]
+
+
+def diff_value(source: str, item: str, old: object, new: object) -> list[PointDifference]:
+    """Return the difference of one value, if it has changed."""
+    return diff_mappings(source, "", {item: old}, {item: new})
+
+
+def compare_fingerprints(expected: Mapping[str, Any], actual: Mapping[str, Any]) -> list[str]:
+    """Return a message for each value that differs."""
+    return [
+        f"{name} is {actual.get(name)!r}, expected {expected.get(name)!r}"
+        for name in sorted({*expected, *actual})
+        if expected.get(name) != actual.get(name)
+    ]
