@@ -37,13 +37,13 @@ from drkit.cluster.kube import connect, fields
 from drkit.cluster.kube.api import KubeApi, KubeClient, Object, get_if_exists, list_items
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.nodes import inventory
+from drkit.cluster.sql.pod_client import PodClient
 from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
-from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
@@ -173,7 +173,7 @@ def _query_replication_lag(api: KubeClient, cluster: cnpg.PostgresCluster) -> li
     primary = cnpg.current_primary(api, cluster)
     if isinstance(primary, str):
         raise SourceFailed(primary)
-    session = PodDatabase(api, cluster.namespace, primary.pod, "postgres").connect()
+    session = PodClient(api, cluster.namespace, primary.pod, "postgres").connect()
     try:
         return [
             ReplicationLag(str(cluster), str(row[0]), float(row[1]), int(row[2])) for row in session.execute(_LAG_QUERY)

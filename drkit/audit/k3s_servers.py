@@ -21,7 +21,7 @@ from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnaps
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes import datastore_type, inventory
 from drkit.cluster.nodes.inventory import ClusterMember, connect_node
 from drkit.cluster.nodes.k3s_settings import read_matching_files
 from drkit.cluster.nodes.node import Node
@@ -29,7 +29,6 @@ from drkit.common import safe_yaml
 from drkit.common.config.sections import ClusterConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
-from drkit.sources.k3s.datastore import detect
 
 _METRIC: Final = re.compile(r"^(etcd_[a-z_]+)(?:\{[^}]*\})? ([0-9.eE+-]+)$", re.MULTILINE)
 _SIZE_METRIC: Final = "etcd_mvcc_db_total_size_in_bytes"
@@ -211,8 +210,8 @@ def _inspect_server(machine: ClusterMember, cluster: ClusterConfig) -> _ServerIn
     node = connect_node(machine.name, machine.address, cluster.ssh)
     try:
         result.k3s_args = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
-        server = detect.inspect_server(node)
-        result.datastore = str(detect.detect_datastore(server))
+        server = datastore_type.inspect_server(node)
+        result.datastore = str(datastore_type.detect_datastore(server))
         tls = f"{server.settings.server_directory}/tls"
         files = read_matching_files(node, [f"{tls}/{pattern}" for pattern in _CERTIFICATE_FILES])
         result.certificates = tuple(parse_certificates(machine.name, files))

@@ -16,6 +16,7 @@ from drkit.cli.backup import back_up
 from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
 from drkit.cli.verify import verify
 from drkit.cluster.k3s import KUBECONFIG
+from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.config.setup_names import find_name_owner
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.redaction import register_secret
@@ -28,7 +29,6 @@ from drkit.setup.discover import (
     discover_cluster,
 )
 from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
-from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.vault.borg import require_creatable
 from drkit.vault.site import read_own_config
 

@@ -17,6 +17,7 @@ from drkit.cli.common import is_verbose, print_line, print_lines, reporter, requ
 from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, list_backups
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase, Target
@@ -40,7 +41,6 @@ from drkit.restore.request import LATEST, RestoreRequest
 from drkit.restore.restore_report import RestoreReport
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
 from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes
-from drkit.sources.postgres.client.connection import APPLICATION_NAME
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore

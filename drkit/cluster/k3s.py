@@ -11,6 +11,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
@@ -349,3 +350,12 @@ def token_password(token: str) -> str:
     if token.startswith("K10") and "::" in token:
         return token.partition("::")[2].partition(":")[2]
     return token
+
+
+class DatastoreType(StrEnum):
+    """The supported datastores."""
+
+    EMBEDDED_ETCD = "embedded-etcd"
+    SQLITE = "sqlite"
+    POSTGRESQL = "postgresql"
+    EXTERNAL_ETCD = "external-etcd"

@@ -17,13 +17,13 @@ from drkit.cluster.cnpg import ROOT
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Watch, WatchableApi
 from drkit.cluster.nodes.inventory import NODES
+from drkit.cluster.sql.pod_client import PodClient
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
 from drkit.drill import object_changes, record
 from drkit.drill.object_changes import ChangeWriter, ClusterChange, diff_views
 from drkit.drill.probes.probe_database import DATABASE
 from drkit.drill.record import API_LOST, API_RESTORED, Recorder
 from drkit.providers.provider import TargetHealth
-from drkit.sources.postgres.client.pod_access import PodDatabase
 
 _JOIN_TIMEOUT_SECONDS = 5.0
 _BALANCER = "load balancer"
@@ -390,7 +390,7 @@ class TrackedWatch:
 
 
 @contextmanager
-def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodDatabase]]) -> Iterator[None]:
+def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodClient]]) -> Iterator[None]:
     """Record what sessions wait for on these PostgreSQL instances, each given with its cluster's name.
 
     A probe that times out cannot tell a dead server from one whose commits wait for a standby; ``pg_stat_activity``
@@ -414,7 +414,7 @@ def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str,
 
 
 class _WaitEventSampler:
-    def __init__(self, recorder: record.Recorder, cluster: str, server: PodDatabase, stop: threading.Event) -> None:
+    def __init__(self, recorder: record.Recorder, cluster: str, server: PodClient, stop: threading.Event) -> None:
         self._writer, self._cluster, self._server, self._stop = ChangeWriter(recorder), cluster, server, stop
         self._began: dict[tuple[str, str], float] = {}
         self._sampled = False

@@ -18,6 +18,7 @@ from drkit.cluster.kube.api import KubeApi, WatchableApi, list_if_served
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.nodes.inventory import is_port_open
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.pod_client import PodClient
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, ProberFailed
 from drkit.drill import cluster_watcher
@@ -42,7 +43,6 @@ from drkit.drill.refusals import TUNNELED_KINDS
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED, Probe
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.provider import TargetHealth
-from drkit.sources.postgres.client.pod_access import PodDatabase
 
 _WATCH_SECONDS = 30.0
 
@@ -107,7 +107,7 @@ class Measurement:
     targets: Callable[[], Iterable[TargetHealth]] | None
     poll_interval: float
     lease_lost: Callable[[], str]
-    instances: Sequence[tuple[str, PodDatabase]]
+    instances: Sequence[tuple[str, PodClient]]
 
     @contextmanager
     def __call__(self, recorder: Recorder) -> Iterator[RunGuard]:

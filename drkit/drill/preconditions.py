@@ -12,6 +12,8 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, KubeClient, Object
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.pod_client import PodClient
+from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.text_format import first_lines
@@ -38,8 +40,6 @@ from drkit.drill.resolved_scenario import Drill
 from drkit.drill.snapshot import PostgresInfo
 from drkit.providers.power_control import PowerControl
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
-from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.point import Point
@@ -290,7 +290,7 @@ def replication_problems(kube: KubeClient, clusters: Iterable[PostgresInfo]) -> 
         if not cluster.primary or not replicas:
             continue
         try:
-            lagging = lagging_replicas(PodDatabase(kube, cluster.namespace, cluster.primary, "postgres"), replicas)
+            lagging = lagging_replicas(PodClient(kube, cluster.namespace, cluster.primary, "postgres"), replicas)
         except (SourceFailed, StatementFailed):
             continue
         if lagging:

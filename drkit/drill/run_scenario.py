@@ -15,6 +15,7 @@ from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.lease import HeldLease
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.pod_client import PodClient
 from drkit.common import shutdown
 from drkit.common.clock import Clock, format_timestamp_ms
 from drkit.common.config.model import Config
@@ -56,7 +57,6 @@ from drkit.drill.target_cluster import DrillCluster, find_stand_ins
 from drkit.drill.verdict import Verdict
 from drkit.providers.provider import TargetHealth
 from drkit.restore.attempt import running_restores
-from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog
 from drkit.vault.points.catalog import Catalog
@@ -290,7 +290,7 @@ class ScenarioRunner:
         poll_interval = _LAB_POLL_SECONDS if self._cluster.in_lab else _PROVIDER_POLL_SECONDS
         probed = {probe.options.get("cluster") for probe in plan.drill.probes}
         instances = [
-            (str(cluster), PodDatabase(self._cluster.kube, cluster.namespace, pod, "postgres"))
+            (str(cluster), PodClient(self._cluster.kube, cluster.namespace, pod, "postgres"))
             for cluster in plan.snapshot.postgres
             if str(cluster) in probed
             for pod in cluster.instances
@@ -343,7 +343,7 @@ class ScenarioRunner:
             if probe.kind == SQL_WRITE:
                 cluster, database = clusters[probe.options["cluster"]], probe.options["database"]
                 instances = [
-                    LedgerInstance(pod, PodDatabase(self._cluster.kube, cluster.namespace, pod, database))
+                    LedgerInstance(pod, PodClient(self._cluster.kube, cluster.namespace, pod, database))
                     for pod in cluster.instances
                 ]
                 yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)

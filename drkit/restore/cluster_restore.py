@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
-from drkit.cluster.k3s import KUBECONFIG
+from drkit.cluster.k3s import KUBECONFIG, DatastoreType
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config import secrets
@@ -21,7 +21,6 @@ from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
 from drkit.restore.provision import Infrastructure, ProvisionSteps, load_infrastructure
 from drkit.restore.traffic_cutover import CutoverSteps
 from drkit.restore.workload_data import CommandSteps, VolumeSteps
-from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.cluster_api import AdminApi, ApiHost, report_image_pulls
 from drkit.sources.k3s.restore.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.sql.connection import Dsn
 from drkit.common.clock import Clock
 from drkit.common.config.model import Config
 from drkit.common.progress import Reporter
 from drkit.restore.plan import cluster_plan
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.steps.step_graph import DatabaseDetails, RestorePlan
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault

@@ -13,6 +13,7 @@ from typing import Any
 
 from drkit import __version__
 from drkit.backup.escrow.collect_keys import find_secret_references
+from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import process, state
 from drkit.common.config import secrets
 from drkit.common.config.loader import find_config, load_config
@@ -21,7 +22,6 @@ from drkit.common.errors import DrkitError, UsageError
 from drkit.common.redaction import mask_credentials
 from drkit.common.text_format import printable_lines
 from drkit.common.values import Value
-from drkit.sources.postgres.client.connection import parse_dsn
 
 _HEADING = "drkit support bundle\n"
 _PROGRAMS = (("ssh", "-V"), ("pg_dump", "--version"), ("bwrap", "--version"), ("docker", "--version"))

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
+from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.programs import START_SECONDS, unprivileged_user, wait_until_ready
 from drkit_lab.ports import free_port
 

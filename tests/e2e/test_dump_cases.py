@@ -17,11 +17,11 @@ from typing import Any
 import psycopg
 import pytest
 
+from drkit.cluster.sql.sql_session import StatementFailed, try_statement
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.sources.k3s.restore.restore_datastore import _load as load_datastore
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed, try_statement
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name

@@ -9,9 +9,9 @@ from typing import Any, Self
 
 import pytest
 
+from drkit.cluster.sql.sql_session import quote_identifier
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.restore import load_and_verify, staging_database, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed
 from drkit.common.errors import TargetNotEmpty
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name, staging_name, terminate_stale_sessions

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.cluster.sql.connection import libpq_environment
 from drkit_lab.storage_box_server import BorgServer
 from tests.support.site import Site
 

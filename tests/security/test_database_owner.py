@@ -12,13 +12,13 @@ from typing import Any
 import psycopg
 import pytest
 
+from drkit.cluster.sql.connection import Dsn, parse_dsn
+from drkit.cluster.sql.sql_session import quote_identifier
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.external_datastores import _query_kine
 from drkit.sources.postgres import dump, system_catalog
-from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.dsn_databases import GlobalsSource
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod

@@ -262,7 +262,7 @@ def test_hostile_pod_does_not_stop_other_backups(
     """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
-    monkeypatch.setattr("drkit.sources.postgres.client.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
+    monkeypatch.setattr("drkit.cluster.sql.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
     site.write(
         {},
         extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}",

@@ -20,7 +20,7 @@ import msgpack  # type: ignore[import-untyped]
 import psycopg
 import pytest
 
-from drkit.sources.postgres.client.sql_session import quote_literal
+from drkit.cluster.sql.sql_session import quote_literal
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT

@@ -15,11 +15,11 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.object_diff import diff_objects
+from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.sql_text import public_messages, public_statement
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.sources.commands.command_output import public_command_output
-from drkit.sources.postgres.client.sql_session import StatementFailed
-from drkit.sources.postgres.client.sql_text import public_messages, public_statement
 from tests.support import builders
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api

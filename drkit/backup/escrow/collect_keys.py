@@ -16,6 +16,7 @@ from drkit.backup.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVau
 from drkit.cluster import k3s
 from drkit.cluster.kube import connect
 from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.datastore_type import inspect_server
 from drkit.common import host_keys
 from drkit.common.config import secrets
 from drkit.common.config.loader import KeyPath, edit_config
@@ -24,7 +25,6 @@ from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, Vault
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
-from drkit.sources.k3s.datastore.detect import inspect_server
 from drkit.sources.k3s.file_archive import read_node_files
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import catalog, signing

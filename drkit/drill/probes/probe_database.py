@@ -19,13 +19,13 @@ from typing import Protocol
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.sql.connection import scram_verifier
+from drkit.cluster.sql.pod_client import PodClient
+from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed, quote_literal
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
 from drkit.drill.record import InstanceRows, Recorder
-from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed, quote_literal
-from drkit.sources.postgres.roles import scram_verifier
 
 ROLE = "drkit_drill"
 """The owner of the probe database. Backups exclude this name."""
@@ -122,7 +122,7 @@ def _connect_to_primary(kube: KubeClient, cluster: PostgresCluster, database: st
     deadline = time.monotonic() + cnpg.WAIT_SECONDS
     while True:
         instance = cnpg.wait_for_instance(kube, cluster, "primary")
-        session = PodDatabase(kube, cluster.namespace, instance.pod, database).connect()
+        session = PodClient(kube, cluster.namespace, instance.pod, database).connect()
         try:
             row = session.execute("select pg_catalog.pg_is_in_recovery()").fetchone()
         except StatementFailed as error:

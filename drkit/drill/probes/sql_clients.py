@@ -13,11 +13,11 @@ import psycopg
 from psycopg import waiting
 from psycopg.abc import RV, PQGen
 
+from drkit.cluster.sql import connection
+from drkit.cluster.sql.sql_session import quote_literal
 from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, TunnelAddresses, sanitize_reason
 from drkit.drill.probes.probe_database import TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
-from drkit.sources.postgres.client import connection
-from drkit.sources.postgres.client.sql_session import quote_literal
 
 APPLICATION_NAME = "drkit-drill"
 _DEFAULT_PORT = 5432

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
+from drkit.cluster.k3s import DatastoreType
 from drkit.restore.fencing import FENCE, FenceTiming, fence_timing, fence_title
 from drkit.restore.plan.rebuild_spec import (
     AGENT,
@@ -25,7 +26,6 @@ from drkit.restore.plan.rebuild_spec import (
     RebuildSpec,
 )
 from drkit.restore.request import FROM_BACKUP
-from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps.executor import ConcurrencyGroup
 from drkit.steps.step_graph import (

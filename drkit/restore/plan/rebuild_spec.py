@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.restorable import NODE_STORAGE
 from drkit.common.config.sections import Target
@@ -13,7 +14,6 @@ from drkit.common.errors import NoSuchPoint, PreflightFailed, UsageError
 from drkit.providers.provider import ProviderVolume
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, RestoreRequest
 from drkit.sources.commands.presets import PRESETS
-from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.volumes.volume_claims import NetworkVolume
 from drkit.steps.step_graph import Role
 from drkit.vault.points.descriptor import SourceEntry

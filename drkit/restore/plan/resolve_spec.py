@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube import fields
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Server, Target
@@ -32,7 +33,6 @@ from drkit.restore.plan.rebuild_spec import (
     old_node_names,
 )
 from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.details import DatastoreType
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.postgres.restore import database_plan
 

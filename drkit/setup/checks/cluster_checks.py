@@ -22,7 +22,7 @@ from drkit.cluster.kube import connect
 from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
-from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes import datastore_type, inventory
 from drkit.cluster.nodes.inventory import ClusterMember, connect_node
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
@@ -35,7 +35,6 @@ from drkit.common.text_format import join_truncated
 from drkit.setup.checks import service_checks, vault_checks
 from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.sources.commands.workload_pod import find_workload_pod
-from drkit.sources.k3s.datastore import detect
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_source as volumes
 from drkit.sources.volumes.volume_claims import ClaimAccess
@@ -102,7 +101,7 @@ def _inspect_node(node: Node, machine: ClusterMember) -> Finding:
             "set cluster: {ssh: {user: root}} and add drkit's key to /root/.ssh/authorized_keys on the node",
         )
     if machine.is_server:
-        details.append(f"datastore: {detect.detect_datastore(detect.inspect_server(node))}")
+        details.append(f"datastore: {datastore_type.detect_datastore(datastore_type.inspect_server(node))}")
     before = time.time()
     remote_time = _first_output_line(node, ["date", "+%s.%N"])
     skew = vault_checks.compute_skew(before, remote_time, time.time())

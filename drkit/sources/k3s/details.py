@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
-
+from drkit.cluster.k3s import DatastoreType
 from drkit.sources.postgres.details import DumpDetails
 from drkit.steps.source import Details
 
 TOPOLOGY = "topology"
-
-
-class DatastoreType(StrEnum):
-    """The supported datastores."""
-
-    EMBEDDED_ETCD = "embedded-etcd"
-    SQLITE = "sqlite"
-    POSTGRESQL = "postgresql"
-    EXTERNAL_ETCD = "external-etcd"
 
 
 class DatastoreDetails(DumpDetails):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
 from drkit.common.findings import Finding
-from drkit.sources.k3s.details import TOPOLOGY, DatastoreDetails, DatastoreType, ServerFilesDetails, TopologyDetails
+from drkit.sources.k3s.details import TOPOLOGY, DatastoreDetails, ServerFilesDetails, TopologyDetails
 from drkit.sources.postgres.kind import Databases
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall

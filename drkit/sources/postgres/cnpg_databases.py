@@ -12,6 +12,7 @@ from typing import Any
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, Role
 from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.common import process
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, CnpgDatabase
@@ -19,7 +20,6 @@ from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump

@@ -10,6 +10,8 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
+from drkit.cluster.sql.connection import Dsn, ServerAddress, parse_dsn
+from drkit.cluster.sql.sql_session import indicates_server_loss
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
@@ -17,9 +19,7 @@ from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import dump, roles, system_catalog
-from drkit.sources.postgres.client.connection import Dsn, ServerAddress, parse_dsn
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
-from drkit.sources.postgres.client.sql_session import indicates_server_loss
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.steps.source import Source, SourceStream
 

@@ -15,14 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from drkit.common import process
-from drkit.common.errors import SourceFailed, SourceInterrupted
-from drkit.common.streams import background_stream, widen_pipe
-from drkit.common.text_format import join_truncated
-from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
-from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
-from drkit.sources.postgres.client.programs import major_version
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.sql_session import (
     DEADLOCK,
     LOCK_NOT_AVAILABLE,
     SERIALIZATION_FAILURE,
@@ -33,7 +26,14 @@ from drkit.sources.postgres.client.sql_session import (
     SqlSession,
     StatementFailed,
 )
-from drkit.sources.postgres.client.sql_text import public_messages
+from drkit.cluster.sql.sql_text import public_messages
+from drkit.common import process
+from drkit.common.errors import SourceFailed, SourceInterrupted
+from drkit.common.streams import background_stream, widen_pipe
+from drkit.common.text_format import join_truncated
+from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
+from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
+from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views

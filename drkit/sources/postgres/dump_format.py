@@ -12,7 +12,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from drkit.sources.postgres.client.sql_session import RowTotals
+from drkit.cluster.sql.sql_session import RowTotals
 
 PRE_DATA, DATA, POST_DATA = 2, 3, 4
 TABLE_DATA = "TABLE DATA"

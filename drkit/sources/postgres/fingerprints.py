@@ -16,8 +16,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from drkit.sources.postgres import system_catalog
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.sql_session import (
     ManagedSession,
     RowTotals,
     SqlSession,
@@ -27,6 +26,7 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     quote_literal,
 )
+from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.source_settings import set_statement
 from drkit.sources.postgres.system_catalog import HAS_PLANNED_CODE, CatalogTable

@@ -5,20 +5,18 @@ An existing role keeps its attributes, password and settings. It only joins the 
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import hmac
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
+from drkit.cluster.sql.connection import Dsn, libpq_environment
+from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import Dsn, libpq_environment
-from drkit.sources.postgres.client.sql_text import public_messages
 
 _TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).
@@ -190,12 +188,3 @@ def created_roles(statements_to_run: Iterable[str]) -> list[str]:
     """Return the names of the roles that the statements create."""
     matches = (_ROLE_STATEMENT.match(text) for text in statements_to_run if text.lstrip().startswith("CREATE"))
     return [_unquote(match[1]) for match in matches if match]
-
-
-def scram_verifier(password: str, salt: bytes, iterations: int) -> str:
-    """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
-    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
-    server = hmac.digest(salted, b"Server Key", "sha256")
-    parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
-    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)

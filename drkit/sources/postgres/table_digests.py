@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from drkit.sources.postgres.client.sql_session import RowTotals, order_by_name, split_identifiers
+from drkit.cluster.sql.sql_session import RowTotals, order_by_name, split_identifiers
 
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"

@@ -8,6 +8,14 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from typing import IO, TYPE_CHECKING, Any
 
+from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
+from drkit.cluster.sql.sql_session import (
+    INVALID_PARAMETER_VALUE,
+    StatementFailed,
+    quote_identifier,
+    try_statement,
+)
+from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
@@ -16,15 +24,7 @@ from drkit.common.progress import Task
 from drkit.common.text_format import first_lines
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import Dsn, Login, libpq_environment
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
-from drkit.sources.postgres.client.sql_session import (
-    INVALID_PARAMETER_VALUE,
-    StatementFailed,
-    quote_identifier,
-    try_statement,
-)
-from drkit.sources.postgres.client.sql_text import public_reason
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump

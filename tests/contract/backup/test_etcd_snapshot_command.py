@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.k3s import CONFIG
+from drkit.cluster.nodes.datastore_type import inspect_server
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.datastore_source import SNAPSHOT_SECONDS, ServerFailures
-from drkit.sources.k3s.datastore.detect import inspect_server
 from drkit.sources.k3s.datastore.embedded_datastores import snapshot_embedded_etcd
 from tests.support.k3s.directory_node import DirectoryNode
 

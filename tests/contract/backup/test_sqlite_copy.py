@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.datastore_type import ServerInspection
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
-from drkit.sources.k3s.datastore.detect import ServerInspection
 from drkit.sources.k3s.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
 from drkit.steps.source_kind import compare_fingerprints
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore
 from drkit.sources.postgres.scratch import container

@@ -12,11 +12,11 @@ import pytest
 
 from drkit.cluster import k3s
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.datastore.detect import bootstrap_key_for
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.cluster_api import report_image_pulls
 from drkit.sources.k3s.restore.node_replacement import NewNode

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalRecord, recovery_windows, windows_for

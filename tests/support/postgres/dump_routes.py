@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from drkit.cluster.sql.connection import parse_dsn
 from drkit.sources.postgres import roles
-from drkit.sources.postgres.client.connection import parse_dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.dsn_databases import open_dump

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 import psycopg
 
-from drkit.sources.postgres.client.connection import Dsn
+from drkit.cluster.sql.connection import Dsn
 
 _ENCRYPTION = (80877103, 80877104)
 """The request codes for TLS and GSSAPI (PostgreSQL, "Message Formats")."""

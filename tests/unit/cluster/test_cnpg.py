@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instance, ready_instances
+from drkit.cluster.sql.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 from drkit.common.errors import SourceFailed
-from drkit.sources.postgres.client.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 from drkit.sources.volumes.volume_claims import find_uncovered_volumes, format_volume
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
@@ -224,7 +224,7 @@ def test_run_without_databases_keeps_the_recorded_sources() -> None:
 
 def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod must not be able to fill drkit's memory with an endless line."""
-    monkeypatch.setattr("drkit.sources.postgres.client.sql_session._MAX_ROW_BYTES", 100)
+    monkeypatch.setattr("drkit.cluster.sql.sql_session._MAX_ROW_BYTES", 100)
     running = FakePsql(lambda _: "x" * 1000, ends=True)
     with pytest.raises(StatementFailed, match="more than 100 bytes"):
         PsqlSession(running, running.abort).scan(TableScan(statement="copy t to '/dev/null'"))

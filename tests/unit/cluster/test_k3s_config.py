@@ -7,11 +7,10 @@ from dataclasses import replace
 import pytest
 
 from drkit.cluster import k3s
-from drkit.cluster.k3s import CONFIG, K3sSettings, parse_settings
+from drkit.cluster.k3s import CONFIG, DatastoreType, K3sSettings, parse_settings
+from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import mask
-from drkit.sources.k3s.datastore.detect import ServerInspection, detect_datastore
-from drkit.sources.k3s.details import DatastoreType
 
 UNIT = "/etc/systemd/system/k3s.service"
 BOMB = b"a0: &a0 [x, x]\n" + b"".join(

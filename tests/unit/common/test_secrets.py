@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.sql.connection import libpq_environment, parse_dsn
 from drkit.common import process, redaction
 from drkit.common.config import secrets
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError
 from drkit.common.process import TAIL_LINES, tail
-from drkit.sources.postgres.client.connection import libpq_environment, parse_dsn
 
 PASSWORD = "s3cret:with\\odd @characters"
 

@@ -13,6 +13,7 @@ import pytest
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.connection import scram_verifier
 from drkit.common.errors import PreflightFailed
 from drkit.drill.measurement import ProbeContext, connect_probes
 from drkit.drill.probes.prober import TunnelPool
@@ -27,7 +28,6 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
 from drkit.drill.target_cluster import find_stand_ins
-from drkit.sources.postgres.roles import scram_verifier
 
 ACCESS = ApiAccess("https://192.0.2.10:6443", b"", "", KubeCredentials(token="secret"))
 SQL = {

@@ -18,7 +18,8 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
-from drkit.service.monitor.prometheus import FAMILIES, LABELS
+from drkit.restore.plan.cluster_plan import LABELS
+from drkit.service.monitor.prometheus import FAMILIES
 from tests.support import ROOT
 from tests.support.prometheus import program
 from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.k3s import DatastoreType
 from drkit.common.errors import PreflightFailed
 from drkit.restore import fencing
 from drkit.restore.plan import cluster_plan
@@ -27,7 +28,6 @@ from drkit.restore.plan.rebuild_spec import (
     VolumeSpec,
 )
 from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.details import DatastoreType
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan, sort_steps
 
 FILES = ArchiveSpec("server-files/k3s-mgr", 5000)

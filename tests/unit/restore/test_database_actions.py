@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import pytest
 
+from drkit.cluster.sql.connection import APPLICATION_NAME
+from drkit.cluster.sql.sql_session import Row
 from drkit.common.errors import TargetNotEmpty
 from drkit.restore.plan.cluster_plan import POD_PREFIX
-from drkit.sources.postgres.client.connection import APPLICATION_NAME
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
-from drkit.sources.postgres.client.sql_session import Row
 from drkit.sources.postgres.restore import database_actions, database_plan
 from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import DatabaseDetails, RestorePlan, Step

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.sql.connection import parse_dsn
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase, Secret, Target, VaultConfig
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty, VaultUnreachable, VerificationFailed
@@ -20,7 +21,6 @@ from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
-from drkit.sources.postgres.client.connection import parse_dsn
 from drkit.sources.postgres.restore import database_plan
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore
 from drkit.steps import restore_journal as journal

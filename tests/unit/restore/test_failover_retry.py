@@ -7,10 +7,10 @@ from typing import cast
 
 import pytest
 
+from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.restore import target_database
 from drkit.sources.postgres.restore.target_database import retry_on_failover
 

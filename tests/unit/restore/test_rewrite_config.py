@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from drkit.cluster import k3s
+from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import WrongKey
-from drkit.sources.k3s.datastore.detect import bootstrap_key_for
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, parse_flags
 from drkit.sources.k3s.restore.node_replacement import (

@@ -7,12 +7,12 @@ from typing import cast
 
 import pytest
 
+from drkit.cluster.sql.connection import APPLICATION_NAME
+from drkit.cluster.sql.sql_session import Row, SqlSession
 from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres import fingerprints
-from drkit.sources.postgres.client.connection import APPLICATION_NAME
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.client.sql_session import Row, SqlSession
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import rename_staging, staging_name

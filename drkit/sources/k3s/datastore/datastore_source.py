@@ -10,12 +10,13 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
 
+from drkit.cluster.k3s import DatastoreType
+from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore, inspect_server
 from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
-from drkit.sources.k3s.datastore.detect import ServerInspection, detect_datastore, inspect_server
 from drkit.sources.k3s.datastore.embedded_datastores import (
     NOT_HEALTHY,
     copy_sqlite,
@@ -25,7 +26,7 @@ from drkit.sources.k3s.datastore.embedded_datastores import (
 )
 from drkit.sources.k3s.datastore.etcd_snapshot import fingerprint_snapshot
 from drkit.sources.k3s.datastore.external_datastores import dump_postgresql, snapshot_external_etcd
-from drkit.sources.k3s.details import DatastoreDetails, DatastoreType
+from drkit.sources.k3s.details import DatastoreDetails
 from drkit.steps.source import AnnotatedStream, SourceStream
 
 ELECTION_SECONDS = 30.0

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from drkit.cluster.k3s import API_PORT, K3sSettings
+from drkit.cluster.nodes.datastore_type import ServerInspection, require_bootstrap_key
 from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.sqlite_sandbox import query_sqlite
@@ -23,7 +24,6 @@ from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOu
 from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.datastore import etcd_snapshot
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
-from drkit.sources.k3s.datastore.detect import ServerInspection, require_bootstrap_key
 
 _SNAPSHOT_SECONDS = 600.0
 """Long enough for k3s to write a few gigabytes at low priority."""

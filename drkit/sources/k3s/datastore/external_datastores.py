@@ -19,14 +19,14 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.datastore_type import ServerInspection, require_bootstrap_key
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.connection import Dsn, parse_dsn
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
 from drkit.common.streams import FilteredStream, background_stream, memory_file
-from drkit.sources.k3s.datastore.detect import ServerInspection, require_bootstrap_key
 from drkit.sources.k3s.datastore.embedded_datastores import copy_etcd_snapshot
 from drkit.sources.postgres import system_catalog
-from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.sources.postgres.dsn_databases import DatabaseSource
 from drkit.steps.source import AnnotatedStream, SourceStream
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from drkit.cluster import k3s
 from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
+from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import WrongKey
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
-from drkit.sources.k3s.datastore.detect import bootstrap_key_for
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.steps.step_graph import Role

@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any
 
 from drkit.cluster import k3s
+from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import list_items
 from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_host_port
@@ -19,7 +20,7 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.cluster_topology import read_topology
-from drkit.sources.k3s.details import TOPOLOGY, DatastoreType
+from drkit.sources.k3s.details import TOPOLOGY
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.cluster_api import AdminApi

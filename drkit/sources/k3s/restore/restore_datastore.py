@@ -18,6 +18,7 @@ from tempfile import gettempdir
 from drkit.cluster import k3s
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.sql.sql_session import quote_identifier
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, WrongKey
 from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.datastore.external_datastores import tunnel_to_postgresql
@@ -25,7 +26,6 @@ from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.staging_database import database_exists
 from drkit.sources.postgres.restore.target_database import database_session, maintenance_session

@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
+from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
 from drkit.common import process
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import Dsn, Login, libpq_environment
-from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, PgRestore
 
 if TYPE_CHECKING:

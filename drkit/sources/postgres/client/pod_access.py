@@ -10,19 +10,18 @@ from __future__ import annotations
 import os
 import secrets
 import select
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from typing import Self
 
-from drkit.cluster.cnpg import CONTAINER
-from drkit.cluster.kube.api import PodExecutor, PodProcess
+from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.cluster.sql import sql_session
+from drkit.cluster.sql.connection import Login
+from drkit.cluster.sql.pod_client import SOCKET_DIRECTORY, PodClient
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed
-from drkit.sources.postgres.client import sql_session
-from drkit.sources.postgres.client.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
-from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.load.pg_restore import (
     MESSAGE_ENVIRONMENT,
     SESSION_OPTIONS,
@@ -50,18 +49,6 @@ cat >/dev/null
 wait
 """
 
-_READ_PASSWORD_SCRIPT = 'read -r PGPASSWORD && export PGPASSWORD && exec "$@"'  # noqa: S105 - not a password
-
-_SOCKET_DIRECTORY = "/controller/run"
-_USER = "postgres"
-_SAFE_OPTIONS = " ".join(
-    f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none", "statement_timeout": "0"}.items()
-)
-
-# Makes the server notice a disconnected client during a long statement (since PostgreSQL 14).
-_ENABLE_CONNECTION_CHECK = """select pg_catalog.set_config(name, '2s', false) from pg_catalog.pg_settings
- where name = 'client_connection_check_interval'"""
-
 
 @dataclass(frozen=True, kw_only=True)
 class PodPgRestore:
@@ -78,7 +65,7 @@ class PodPgRestore:
 
     def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
         marker = secrets.token_hex(16)
-        script, extra = (_FILE_SCRIPT, [_SOCKET_DIRECTORY]) if as_file else (_STDIN_SCRIPT, [])
+        script, extra = (_FILE_SCRIPT, [SOCKET_DIRECTORY]) if as_file else (_STDIN_SCRIPT, [])
         argv = terminate_on_eof(["sh", "-c", script, "load", str(size), marker, *extra, *self.program, *options])
         try:
             with self.start(argv) as running:
@@ -125,47 +112,10 @@ def parse_free_bytes(df: str) -> int | None:
 
 
 @dataclass(frozen=True)
-class PodDatabase:
+class PodDatabase(PodClient):
     """A database in a pod. Implements ``DumpSource`` and ``DatabaseServer``."""
 
-    kube: PodExecutor
-    namespace: str
-    pod: str
-    database: str
     dump_format: str = CUSTOM_FORMAT
-    application: str = field(default=APPLICATION_NAME, kw_only=True)
-    login: Login | None = field(default=None, kw_only=True)
-    """Another user than the superuser, for ``connect`` and ``pg_restore``."""
-
-    @property
-    def display_name(self) -> str:
-        return f"{self.namespace}/{self.pod}/{self.database}"
-
-    @property
-    def address(self) -> str:
-        return f"{self.namespace}/{self.pod}"
-
-    def connect(self) -> sql_session.PsqlSession:
-        # Use UTF-8 regardless of the database's encoding.
-        argv = self._client_command("psql", *sql_session.PSQL_ARGUMENTS, PGCLIENTENCODING="UTF8")
-        # As start-up options, these two would hide the database's own values, which a backup records.
-        argv.remove("PGTZ=UTC")
-        argv = [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
-        with ExitStack() as stack:
-            running = stack.enter_context(self._start_client(terminate_on_eof(argv)))
-            session = sql_session.PsqlSession(running, stack.pop_all().close)
-        try:
-            session.execute("set search_path = ''; set timezone = 'UTC'")
-            session.execute(_ENABLE_CONNECTION_CHECK)
-        except StatementFailed as error:
-            session.close()
-            raise SourceFailed(
-                f"{self.display_name}: {error}", "check the pod: kubectl logs", transient=error.lost
-            ) from error
-        except BaseException:
-            session.close()
-            raise
-        return session
 
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:  # noqa: ARG002 - the pod's pg_dump always matches
         return self._execute(self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments))
@@ -186,15 +136,6 @@ class PodDatabase:
                     raise SourceFailed(message, "check the image of that pod")
             running.finish()
         return Globals(bytes(script), passwords=True)
-
-    def poll(self, query: str) -> AbstractContextManager[PodProcess]:
-        """Print a query's result once a second, and an empty line whenever it fails.
-
-        Each query has a connection of its own: an open session would delay the server's smart shutdown.
-        """
-        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
-        argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
-        return self._execute(terminate_on_eof(argv), stdin=True)
 
     @property
     def maintenance_databases(self) -> tuple[str, ...]:
@@ -241,32 +182,3 @@ class PodDatabase:
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
         """Return false: detecting a failover is up to ``drkit.sources.postgres.restore.target_database``."""
         return False
-
-    def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
-        return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
-
-    @contextmanager
-    def _start_client(self, argv: Sequence[str]) -> Iterator[PodProcess]:
-        """Start a program that reads stdin. A password precedes its input, because arguments are logged."""
-        prefix = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login"] if self.login else []
-        with self._execute([*prefix, *argv], stdin=True) as running:
-            if self.login:
-                running.write(f"{self.login.password}\n".encode())
-            yield running
-
-    def _client_command(self, program: str, *arguments: str, options: str = "", **variables: str) -> list[str]:
-        """Return a command that connects through variables, since a name argument may be read as a DSN."""
-        environment = {
-            "PGHOST": _SOCKET_DIRECTORY,
-            "PGUSER": _USER,
-            "PGDATABASE": self.database,
-            "PGAPPNAME": self.application,
-            # drkit matches English error messages. A fixed time zone makes dumps reproducible.
-            "PGOPTIONS": f"-c lc_messages=C {_SAFE_OPTIONS} {options}".strip(),
-            "PGTZ": "UTC",
-            "LC_ALL": "C.UTF-8",
-            **variables,
-        }
-        if self.login:  # the socket admits only the superuser, and only that user may set lc_messages
-            environment |= {"PGHOST": "127.0.0.1", "PGUSER": self.login.user, "PGOPTIONS": f"{_SAFE_OPTIONS} {options}"}
-        return ["env", *(f"{name}={value}" for name, value in environment.items()), program, *arguments]

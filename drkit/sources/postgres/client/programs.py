@@ -11,9 +11,9 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.details import DumpDetails
 
 _BIN_DIR_PATTERNS = (

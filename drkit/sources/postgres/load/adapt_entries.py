@@ -6,8 +6,8 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 
+from drkit.cluster.sql.sql_session import SqlSession, split_identifiers
 from drkit.sources.postgres import extensions
-from drkit.sources.postgres.client.sql_session import SqlSession, split_identifiers
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_newer_servers
 from drkit.sources.postgres.load import background_jobs

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 
-from drkit.sources.postgres.client.connection import Login
-from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, SqlSession, quote_identifier
+from drkit.cluster.sql.connection import Login
+from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, SqlSession, quote_identifier
 from drkit.sources.postgres.dump_format import DATA, TABLE_DATA, Toc, TocEntry
 from drkit.sources.postgres.load import entry_code, pg_restore
 from drkit.sources.postgres.load.load_role import LoadRole, create_load_role

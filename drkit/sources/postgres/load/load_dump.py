@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 
+from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, split_identifiers, try_statement
+from drkit.cluster.sql.sql_text import public_statement
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import extensions
-from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, split_identifiers, try_statement
-from drkit.sources.postgres.client.sql_text import public_statement
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import (
     DATA,

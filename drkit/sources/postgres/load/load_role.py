@@ -12,17 +12,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from drkit.common.errors import RestoreFailed
-from drkit.common.redaction import register_secret
-from drkit.sources.postgres.client.connection import Login
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.connection import Login, scram_verifier
+from drkit.cluster.sql.sql_session import (
     SqlSession,
     StatementFailed,
     quote_identifier,
     quote_literal,
     try_statement,
 )
-from drkit.sources.postgres.roles import scram_verifier
+from drkit.common.errors import RestoreFailed
+from drkit.common.redaction import register_secret
 from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS
 
 ROLE_PREFIX = "drkit_load_"

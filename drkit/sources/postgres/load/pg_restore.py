@@ -19,12 +19,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
+from drkit.cluster.sql import sql_session
+from drkit.cluster.sql.connection import UNDO_DATABASE_ROLE, Dsn, libpq_environment
+from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import new_memory_file, widen_pipe, write_all
-from drkit.sources.postgres.client import sql_session
-from drkit.sources.postgres.client.connection import UNDO_DATABASE_ROLE, Dsn, libpq_environment
-from drkit.sources.postgres.client.sql_text import public_reason
 from drkit.sources.postgres.dump_format import (
     TABLE_DATA,
     DumpReader,

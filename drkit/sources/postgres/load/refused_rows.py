@@ -12,8 +12,8 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
+from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres import dump_format
-from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres.dump_format import Toc, TocEntry
 from drkit.sources.postgres.load import pg_restore
 from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import Toc
 from drkit.sources.postgres.extensions import installed_versions

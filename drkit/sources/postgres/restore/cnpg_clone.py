@@ -20,13 +20,13 @@ from typing import Any
 from drkit.cluster.cnpg import CONTAINER, PostgresCluster
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
+from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.waiting import poll
 from drkit.restore.context import RestoreContext
 from drkit.restore.plan import cluster_plan
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.restore import cnpg_recreate, database_plan
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster

@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
 
+from drkit.cluster.sql.connection import Dsn
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
@@ -17,7 +18,6 @@ from drkit.restore.context import RestoreContext, parse_cluster_name
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
 from drkit.restore.restore_report import COMPARED, ROW_COUNTS, TABLE_CHECKSUMS
 from drkit.sources.k3s.restore.cluster_api import AdminApi
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.load.load_dump import RefusedObject
 from drkit.sources.postgres.restore import database_plan, load_and_verify, target_database

@@ -11,14 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from drkit.common import process
-from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
-from drkit.common.progress import Task
-from drkit.common.text_format import first_lines
-from drkit.sources.postgres import fingerprints, roles, system_catalog
-from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.client.programs import client_major
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.sql_session import (
     INVALID_PARAMETER_VALUE,
     UNTRANSLATABLE_CHARACTER,
     WRONG_OBJECT_TYPE,
@@ -29,6 +22,13 @@ from drkit.sources.postgres.client.sql_session import (
     quote_literal,
     try_statement,
 )
+from drkit.common import process
+from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.progress import Task
+from drkit.common.text_format import first_lines
+from drkit.sources.postgres import fingerprints, roles, system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject

@@ -14,8 +14,8 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal
 from drkit.common.errors import PreflightFailed
-from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal
 from drkit.sources.postgres.source_settings import set_statement
 
 _USER_SCHEMA = "nspname !~ '^pg_' and nspname <> 'information_schema'"

@@ -19,13 +19,13 @@ from typing import Any, BinaryIO, cast
 from pydantic import TypeAdapter
 
 from drkit.backup.prune import RESUME_PERIOD
+from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
 from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.postgres import final_backup
-from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import open_dump

@@ -14,10 +14,10 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from drkit.cluster.sql.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
 from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres.client.programs import client_major
-from drkit.sources.postgres.client.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry, list_items
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin

@@ -16,10 +16,8 @@ import hashlib
 from collections.abc import Callable
 from contextlib import closing
 
-from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.sources.postgres.client.connection import APPLICATION_NAME
-from drkit.sources.postgres.client.database_access import DatabaseServer
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.connection import APPLICATION_NAME
+from drkit.cluster.sql.sql_session import (
     DUPLICATE_DATABASE,
     OBJECT_IN_USE,
     SqlSession,
@@ -28,6 +26,8 @@ from drkit.sources.postgres.client.sql_session import (
     quote_literal,
     try_statement,
 )
+from drkit.common.errors import TargetNotEmpty, VerificationFailed
+from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.source_settings import neutralize_session
 
 _VERIFIED_COMMENT = "drkit: verified"

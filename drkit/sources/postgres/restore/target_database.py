@@ -13,15 +13,8 @@ from typing import TypeVar
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
 from drkit.cluster.kube.api import KubeClient, PodProcess
-from drkit.common import process
-from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
-from drkit.common.text_format import join_truncated
-from drkit.sources.postgres import extensions, system_catalog
-from drkit.sources.postgres.client.connection import Login
-from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.programs import client_major, major_version
-from drkit.sources.postgres.client.sql_session import (
+from drkit.cluster.sql.connection import Login
+from drkit.cluster.sql.sql_session import (
     ManagedSession,
     Row,
     SqlSession,
@@ -30,6 +23,13 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     quote_literal,
 )
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
+from drkit.common.text_format import join_truncated
+from drkit.sources.postgres import extensions, system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.programs import client_major, major_version
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import PgRestore
 from drkit.sources.postgres.restore.staging_database import database_exists

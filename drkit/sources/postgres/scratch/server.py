@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from drkit.cluster.sql.connection import Dsn
+from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
-from drkit.sources.postgres.client.connection import Dsn
-from drkit.sources.postgres.client.sql_text import public_messages
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"

@@ -14,12 +14,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.common import process
 from drkit.common.config.sections import Model
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import Dsn, libpq_environment
 
 if TYPE_CHECKING:
     import psycopg

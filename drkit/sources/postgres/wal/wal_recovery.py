@@ -10,10 +10,10 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
+from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
-from drkit.sources.postgres.client.sql_session import StatementFailed
-from drkit.sources.postgres.client.sql_text import public_reason
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import (
     FULL,

@@ -24,13 +24,13 @@ from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.cluster.sql.connection import Dsn
+from drkit.cluster.sql.sql_session import SqlSession
 from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Database, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import SqlSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.wal.replication import WalPrimary

@@ -19,11 +19,11 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 
 from drkit.backup.verify_results import VerifyResults
+from drkit.cluster.sql.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import NoSuchPoint
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
-from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement

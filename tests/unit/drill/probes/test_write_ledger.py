@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster.sql.connection import Dsn
+from drkit.cluster.sql.sql_session import ManagedSession
 from drkit.common.errors import SourceFailed
 from drkit.drill import preconditions
 from drkit.drill.probes.probe_database import DATABASE, TABLE, InstanceAccess, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
-from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import ManagedSession
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.standby import standby

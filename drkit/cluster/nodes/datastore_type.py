@@ -7,12 +7,11 @@ from dataclasses import KW_ONLY, dataclass, field
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
-from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.k3s import DatastoreType, K3sSettings
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
 from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
-from drkit.sources.k3s.details import DatastoreType
 
 _EXISTS_SCRIPT = 'for path; do if [ -e "$path" ]; then echo yes; else echo no; fi; done; k3s --version'
 _BOOTSTRAP_DIGITS = 12

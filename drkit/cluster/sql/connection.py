@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import hmac
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -123,7 +126,7 @@ class Dsn:
     def _connect(self) -> psycopg.Connection[tuple[Any, ...]]:
         import psycopg  # noqa: PLC0415 - slow import
 
-        from drkit.sources.postgres.client.cancelable_connection import CancelableConnection  # noqa: PLC0415 - slow import
+        from drkit.cluster.sql.cancelable_connection import CancelableConnection  # noqa: PLC0415 - slow import
 
         parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **self.parameters}
         if self.password is not None:
@@ -225,3 +228,12 @@ def _libpq_variables(dsn: Dsn) -> dict[str, str]:
         if variable:
             variables[variable.decode()] = value
     return variables
+
+
+def scram_verifier(password: str, salt: bytes, iterations: int) -> str:
+    """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
+    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    server = hmac.digest(salted, b"Server Key", "sha256")
+    parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
+    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from drkit.cluster.kube.api import PodProcess
+from drkit.cluster.sql.sql_text import public_messages, public_reason
 from drkit.common.errors import SourceFailed
-from drkit.sources.postgres.client.sql_text import public_messages, public_reason
 
 Row = tuple[Any, ...]
 
