@@ -1,5 +1,5 @@
 # The input of `drkit cronjobs render --overlay lab`. The addresses are examples: tests render the tree for their own lab.
-# Four small databases are distributed across two pods, and drills run inside the cluster.
+# Drills run inside the cluster.
 cluster:
   name: lab
   ssh: {user: root, key: node-key, known_hosts: known_hosts}
@@ -29,5 +29,4 @@ notify:
   ping: {backup: {env: PING_URL}}
 cronjobs:
   image: drkit:lab
-  shares: 2
   storage: 256Mi

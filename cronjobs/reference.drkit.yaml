@@ -26,4 +26,4 @@ cronjobs:
   image: registry.example.invalid/drkit:0.1.0
   namespace: drkit
   api: [10.0.0.0/16, 10.43.0.1/32]
-  roam: true # local-path volumes are lost with their node
+  stateless: true # local-path volumes are lost with their node

@@ -244,14 +244,6 @@ def render_cronjobs(
     overlay: Annotated[
         str, typer.Option("--overlay", metavar="NAME", help="Name of the overlay. Default: the cluster's name.")
     ] = "",
-    points: Annotated[
-        Path | None,
-        typer.Option(
-            "--points",
-            metavar="FILE",
-            help="Output of drkit points list --json, to balance databases across pods by size.",
-        ),
-    ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -260,28 +252,26 @@ def render_cronjobs(
     The files contain no secrets.
     """
     from drkit.common.clock import SystemClock
+    from drkit.common.config.job_repositories import job_repositories
     from drkit.common.config.loader import find_config, load_config
     from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
-    from drkit.common.config.shares import share_repositories
     from drkit.common.errors import ConfigurationError
     from drkit.service.cronjobs.cronjob_plan import daylight_saving_warnings
     from drkit.service.cronjobs.kustomize import (
         obsolete_directories,
         overlay_name,
-        read_previous_shares,
-        read_source_sizes,
         render_tree,
         write_tree,
     )
 
     config = load_config(find_config(config_file))
-    if unknown := sorted(share_repositories(config).keys() - config.vaults.keys()):
+    if unknown := sorted(job_repositories(config).keys() - config.vaults.keys()):
         raise ConfigurationError(
             f"cronjobs: pods would back up into {', '.join(unknown)}, which verify, prune and restore would ignore",
             "add a cronjobs section to every copy of this configuration: cronjobs: {image: …}",
         )
     name = overlay_name(overlay or config.cluster.name)
-    tree = render_tree(config, name, read_source_sizes(points), read_previous_shares(to, name))
+    tree = render_tree(config, name)
     messages = list(daylight_saving_warnings(tree.jobs, SystemClock().now()))
     if shared := find_shared_credentials(config):
         messages.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {SHARED_CREDENTIALS_HINT}")

@@ -56,7 +56,7 @@ def configure(site: Site, shop: PostgresPair, databases: str = "[]", extra_yaml:
     """Write the site's ``drkit.yaml``."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
-    lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(shop.lab['kubeconfig'])}}}", "proofs: content"]
+    lines = [f"cluster: {{name: lab, kubeconfig: {json.dumps(shop.lab['kubeconfig'])}}}", "fingerprints: content"]
     lines += [f"vaults: {{databases: {{url: vault, {vault}}}}}"]
     lines += [f"databases: {databases}", extra_yaml]
     site.config.write_text("\n".join([*lines, ""]))

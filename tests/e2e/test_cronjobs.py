@@ -20,7 +20,6 @@ from tests.support.lab.cronjobs import (
     import_image,
     kustomize_tree,
     list_points,
-    psql,
     render_lab_tree,
     run_drkit,
     run_job,
@@ -216,39 +215,3 @@ def _with_scenario(manifest: str) -> str:
             paths = {"drkit.yaml": "drkit.yaml", "scenario": f"chaos/{SUITE}.yaml"}
             settings["items"] = [{"key": key, "path": path} for key, path in paths.items()]
     return yaml.safe_dump_all(objects)
-
-
-@pytest.fixture
-def many_databases(workload: Lab) -> Iterator[list[str]]:
-    """Create sixteen small databases in the workload's cluster."""
-    names = [f"many{number:03}" for number in range(16)]
-    try:
-        psql(workload, f"create database {names[0]};\n\\c {names[0]}\ncreate table marker as select 1 as number;\n")
-        psql(workload, "".join(f"create database {name} template {names[0]};\n" for name in names[1:]))
-        yield names
-    finally:
-        psql(workload, "".join(f"drop database if exists {name};\n" for name in names))
-
-
-@pytest.mark.usefixtures("image")
-def test_many_databases_sharded_over_four_pods_form_one_point(
-    workload: Lab, tmp_path: Path, many_databases: list[str]
-) -> None:
-    """Each pod writes to its own repository, and a fifth pod seals the point."""
-    run_drkit(workload, "backup", "manifests")  # creates the signing key
-    tree = render_lab_tree(workload, tmp_path, database_names=many_databases, shares=4)
-    manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
-    config = str(tmp_path / "drkit.yaml")
-    with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
-        run_job(workload, "drkit-databases", NAMESPACE, 1500)
-    listing = json.loads(run_drkit(workload, "points", "list", "--json", config=config))["points"]
-    shared = [entry for entry in listing if len({source["vault"] for source in entry["sources"]}) > 1]
-    [point] = [entry for entry in shared if f"database/postgres/main-db/{many_databases[0]}" in _source_names(entry)]
-    assert point["complete"]
-    assert {f"database/postgres/main-db/{name}" for name in many_databases} <= _source_names(point)
-    assert len({source["vault"] for source in point["sources"]}) == 4
-    run_drkit(workload, "verify", point["id"], config=config)
-
-
-def _source_names(point: dict[str, Any]) -> set[str]:
-    return {source["name"] for source in point["sources"]}

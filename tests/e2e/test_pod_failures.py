@@ -137,7 +137,7 @@ def jobs(
 
 WITH_CLAIM = pytest.mark.parametrize("jobs", [{}], indirect=True, ids=["claim"])
 """The default: state is kept on a claim, which ties the pods to one node."""
-ROAMING = pytest.mark.parametrize("jobs", [{"roam": True}], indirect=True, ids=["roam"])
+STATELESS = pytest.mark.parametrize("jobs", [{"stateless": True}], indirect=True, ids=["stateless"])
 
 
 @contextmanager
@@ -162,7 +162,7 @@ def expect_new_points(jobs: BackupCronJob, points: int = 1) -> Iterator[None]:
     assert "pg_dump" not in result.out.split()
 
 
-@ROAMING
+@STATELESS
 def test_job_completes_on_another_node_when_its_node_dies(
     jobs: BackupCronJob, docker_engine: DockerClient, record_testsuite_property: Record
 ) -> None:

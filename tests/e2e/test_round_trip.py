@@ -73,7 +73,7 @@ def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: 
 def test_content_fingerprints_match_after_a_restore(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    site.write({"shop": small_database}, targets={"shop": absent_database()}, extra_yaml="proofs: content")
+    site.write({"shop": small_database}, targets={"shop": absent_database()}, extra_yaml="fingerprints: content")
     site.run("backup")
     tables = site.run("points", "show", "--json").json()["sources"][0]["details"]["fingerprint"]["tables"]
     assert all(table["checksum"].startswith("md5-64-sum:") for table in tables.values())

@@ -211,7 +211,7 @@ def test_unusual_names_are_backed_up_verified_and_restored(
                 ):
                     connection.execute(sql.SQL(statement).format(**identifiers))
         source = "odd/{now} name"
-        site.write({source: name}, targets={source: target}, extra_yaml="proofs: content")
+        site.write({source: name}, targets={source: target}, extra_yaml="fingerprints: content")
         site.run("backup")
         site.run("verify", "--deep")
         with site.connect("postgres") as server:

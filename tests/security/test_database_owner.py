@@ -323,7 +323,7 @@ def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absen
     name = attacker.create_trapped_database(
         TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings"))
     )
-    site.write({"shop": name}, targets={"shop": absent_database()}, extra_yaml="proofs: content")
+    site.write({"shop": name}, targets={"shop": absent_database()}, extra_yaml="fingerprints: content")
     site.run("backup")
     assert "dumped with" in site.run("check", "--json", expect=None).out
     plan = site.run("restore", "--to", "spare", "--plan", "--json")

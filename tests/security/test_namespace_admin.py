@@ -46,7 +46,7 @@ DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namesp
 @pytest.mark.parametrize("count", [1, 3])
 def test_database_namespaces_get_only_roles(count: int) -> None:
     """No Secret, pod, ServiceAccount or state of drkit is within the attacker's reach."""
-    tree = render_tree(cronjobs_tree.config(databases=DATABASES[:count]), "x", {}, {})
+    tree = render_tree(cronjobs_tree.config(databases=DATABASES[:count]), "x")
     assert {secret.namespace for secret in tree.secrets} == {"drkit"}
     kinds = {item["kind"] for _, item in cronjobs_tree.objects(tree) if item["metadata"]["namespace"] in TENANTS}
     assert kinds == {"Role", "RoleBinding"}
@@ -55,13 +55,13 @@ def test_database_namespaces_get_only_roles(count: int) -> None:
 def test_jobs_cannot_be_configured_into_a_database_namespace() -> None:
     """That would hand the attacker the credentials of every job."""
     with pytest.raises(ConfigurationError, match=r"cronjobs\.namespace"):
-        render_tree(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x", {}, {})
+        render_tree(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x")
 
 
 @pytest.mark.slow
 def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
     """After kustomize, jobs that share drkit's namespace have their own account, Secret, configuration and claim."""
-    tree = render_tree(cronjobs_tree.config(databases=DATABASES, cronjobs={"shares": 2}), "x", {}, {})
+    tree = render_tree(cronjobs_tree.config(databases=DATABASES), "x")
     write_tree(tree, tmp_path)
     kubectl = ensure_kubernetes()["kubectl"]
     built = list(yaml.safe_load_all(subprocess.check_output([kubectl, "kustomize", tmp_path / "overlays/x"])))
@@ -75,7 +75,7 @@ def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
         assert namespace in str(by_name["ConfigMap", volumes["config"]["configMap"]["name"]]["data"])
         account = {"kind": "ServiceAccount", "name": pod["serviceAccountName"], "namespace": "drkit"}
         bindings = [item for item in built if account in item.get("subjects", ())]
-        assert {binding["metadata"]["namespace"] for binding in bindings} == {"drkit", namespace}
+        assert {binding["metadata"]["namespace"] for binding in bindings} == {namespace}
         assert all(("Role", binding["roleRef"]["name"]) in by_name for binding in bindings)
 
 
@@ -94,7 +94,7 @@ def test_render_reports_shared_credentials(site: Site) -> None:
 
 def test_database_job_key_signs_databases_only(site: Site, small_database: str) -> None:
     """The database job's key seals real backups, but neither cluster objects nor verification records."""
-    keys = render_tree(cronjobs_tree.config(), "x", {}, {}).secrets[0].keys
+    keys = render_tree(cronjobs_tree.config(), "x").secrets[0].keys
     assert [key for key in keys if "signing" in key] == ["databases-signing.key"]
     site.write({"shop": small_database})
     site.run("backup")

@@ -104,7 +104,7 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
     """
     collector = _Collector(config)
     for name, vault in config.vaults.items():
-        if vault.is_remote and name not in config.shares:
+        if vault.is_remote and name not in config.derived_vaults:
             collector.add_host_keys(str(name), vault)
         collector.missing.append(MissingItem(f"vaults.{name}.borg-key", _NOT_REQUESTED))
     for reference in find_secret_references(config):
@@ -178,7 +178,7 @@ class _Collector:
 
     def add_vault(self, name: str, config: VaultConfig, vault: BorgVault) -> EscrowedVault:
         """Add a vault's Borg key and host keys."""
-        if config.is_remote and name not in self._config.shares:
+        if config.is_remote and name not in self._config.derived_vaults:
             self.add_host_keys(name, config)
         try:
             info = vault.info()
@@ -187,7 +187,9 @@ class _Collector:
                 self.missing.append(MissingItem(f"vaults.{name}.borg-key", "there is no repository yet"))
             return EscrowedVault(name, config.url)
         key = register_secret(vault.export_key())
-        config_path: KeyPath = () if info.uses_repokey or name in self._config.shares else ("vaults", name, "key_file")
+        config_path: KeyPath = (
+            () if info.uses_repokey or name in self._config.derived_vaults else ("vaults", name, "key_file")
+        )
         self._add(
             f"vaults.{name}.borg-key", f"the passphrase-protected Borg key of vault {name}", key.encode(), config_path
         )
@@ -333,7 +335,7 @@ def find_secret_references(config: Config) -> list[SecretReference]:
     return [
         reference
         for reference in _walk_config(config, ())
-        if reference.config_path[0] != "vaults" or reference.config_path[1] not in config.shares
+        if reference.config_path[0] != "vaults" or reference.config_path[1] not in config.derived_vaults
     ]
 
 
@@ -382,6 +384,6 @@ def rewrite_config_paths(text: str, config: Config, files: Mapping[KeyPath, str]
     changes |= {
         ("vaults", str(name), "url"): vault.url
         for name, vault in config.vaults.items()
-        if not vault.is_remote and name not in config.shares
+        if not vault.is_remote and name not in config.derived_vaults
     }
     return edit_config(text, changes)

@@ -101,7 +101,7 @@ class CronJobsConfig(Model):
     """The servers' ``https-listen-port``. Pods may reach the API on this port and on 443."""
     storage: str = Field(default="2Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
     """Size of the volume for Borg's cache and drkit's state."""
-    roam: bool = False
+    stateless: bool = False
     """Whether backups keep cache and state in the pod, so that no local-path claim ties them to a node."""
     storage_class: str | None = None
     """The StorageClass of the jobs' volumes. Default: the cluster's default class."""
@@ -111,8 +111,6 @@ class CronJobsConfig(Model):
     """Egress ports for notifications and pings."""
     database_ports: list[Port] = [5432]
     """Egress ports for external databases. They cannot be derived, because connection strings are secret."""
-    shares: int = Field(default=1, ge=1, le=100)
-    """Number of pods across which a namespace's databases are distributed. Each has its own repository."""
 
 
 def validate_gateway_url(url: str) -> str:

@@ -16,8 +16,8 @@ from ruamel.yaml.comments import CommentedMap, CommentedSeq
 from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, yaml_validation
+from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import UNION_TAGS, Config
-from drkit.common.config.shares import share_repositories
 from drkit.common.errors import ConfigurationError
 
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
@@ -91,9 +91,9 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     """
     parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
     config = _resolve_paths(parsed, resolve)
-    # Per-pod repositories exist only if the file has a cronjobs section.
+    # Per-job repositories exist only if the file has a cronjobs section.
     if "cronjobs" in parsed.model_fields_set:
-        config = config.with_shares(share_repositories(config))
+        config = config.with_derived_vaults(job_repositories(config))
     return config.with_wal_vault()
 
 

@@ -62,7 +62,7 @@ class Config(Model):
     server_files: ServerFilesConfig = ServerFilesConfig()
     sealing: Literal["now", "later", "together"] = "now"
     """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
-    proofs: Literal["rows", "content"] = "rows"
+    fingerprints: Literal["rows", "content"] = "rows"
     """What a restore compares for each table: the row count, or also a checksum of the content."""
     shrinkage: ShrinkageSettings = ShrinkageSettings()
     staging: Path | None = None
@@ -80,12 +80,12 @@ class Config(Model):
     metrics: MetricsConfig = MetricsConfig()
     targets: dict[str, Target] = {}
     """Restore targets by name, for ``drkit restore --to NAME``."""
-    _shares: dict[str, str] = PrivateAttr(default_factory=dict)
+    _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)
 
     @property
-    def shares(self) -> Mapping[str, str]:
-        """The derived vaults (per pod, and the default for WAL), each mapped to its configured parent vault."""
-        return self._shares
+    def derived_vaults(self) -> Mapping[str, str]:
+        """The derived vaults (per CronJob, and the default for WAL), each mapped to its configured parent vault."""
+        return self._derived_vaults
 
     @property
     def retention(self) -> Mapping[str, RetentionPolicy]:
@@ -105,11 +105,11 @@ class Config(Model):
         url = f"{self.vaults[parent].url.rstrip('/').removesuffix('-db')}-{WAL}"
         vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
         copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
-        copy._shares = {**self._shares, WAL: parent}  # noqa: SLF001 - a new instance of this class
+        copy._derived_vaults = {**self._derived_vaults, WAL: parent}  # noqa: SLF001 - a new instance of this class
         return copy
 
-    def with_shares(self, parents: Mapping[str, str]) -> Self:
-        """Return a copy with per-pod repositories added as vaults that use their parents' credentials.
+    def with_derived_vaults(self, parents: Mapping[str, str]) -> Self:
+        """Return a copy with per-job repositories added as vaults that use their parents' credentials.
 
         Args:
             parents: the parent vault of each new name. The name's suffix is also appended to the parent's URL.
@@ -118,7 +118,7 @@ class Config(Model):
             name: self.vaults[parent].with_url_suffix(name.removeprefix(parent)) for name, parent in parents.items()
         }
         copy = self.model_copy(update={"vaults": {**self.vaults, **derived}})
-        copy._shares = dict(parents)  # noqa: SLF001 - a new instance of this class
+        copy._derived_vaults = dict(parents)  # noqa: SLF001 - a new instance of this class
         return copy
 
     @property

@@ -109,7 +109,7 @@ def find_shared_credentials(config: Config, identify: Callable[[Credential], Has
     """
     users: defaultdict[tuple[str, Hashable], set[str]] = defaultdict(set)
     for name, vault in config.vaults.items():
-        if name not in config.shares:
+        if name not in config.derived_vaults:
             for kind, credential in _credentials(vault):
                 users[kind, identify(credential)].add(name)
     messages = [

@@ -121,7 +121,7 @@ def vault_names(config: Config) -> list[str]:
     return [
         name
         for name, vault in config.vaults.items()
-        if name not in config.shares
+        if name not in config.derived_vaults
         and (vault.storage_box.token or (parse_account(vault.url) and not config.drills.in_lab))
     ]
 
@@ -182,7 +182,7 @@ def snapshot_before_pruning(config: Config, vaults: Iterable[str], now: datetime
     """
     done = set()
     for name in vaults:
-        vault, section = config.vaults[name], f"vaults.{config.shares.get(name, name)}.storage_box.prune_token"
+        vault, section = config.vaults[name], f"vaults.{config.derived_vaults.get(name, name)}.storage_box.prune_token"
         if vault.storage_box.prune_token is None:
             continue
         token = secrets.fetch(vault.storage_box.prune_token, section)

@@ -42,23 +42,11 @@ class SecretKeys:
         return f"{SECRETS_DIR}/{key}"
 
 
-def pod_configs(config: Config, job: CronJobSpec) -> tuple[tuple[dict[str, Any], ...], Mapping[str, str]]:
-    """Return one configuration per pod, and the descriptions of the Secret's keys."""
-    secret = SecretKeys()
-    documents = tuple(
-        _pod_config(config, job, databases, suffix, secret)
-        for databases, suffix in zip(job.databases, job.repositories, strict=True)
-    )
-    return (*documents, _sealing_pod_config(config, job, secret)) if job.is_shared else documents, secret.keys
-
-
-def _pod_config(
-    config: Config, job: CronJobSpec, databases: tuple[Database, ...], suffix: str, secret: SecretKeys
-) -> dict[str, Any]:
-    # Descriptors name the vault of each source, so a per-pod repository must have the same name everywhere.
-    vaults = {
-        f"{name}{suffix}": _vault(config, job, name, suffix, secret) for name in used_vaults(config, job, databases)
-    }
+def pod_config(config: Config, job: CronJobSpec) -> tuple[dict[str, Any], Mapping[str, str]]:
+    """Return the configuration of a job's pod, and the descriptions of the Secret's keys."""
+    secret, databases, suffix = SecretKeys(), job.databases, job.repository_suffix
+    # Descriptors name the vault of each source, so a per-job repository must have the same name everywhere.
+    vaults = {f"{name}{suffix}": _vault(config, job, name, suffix, secret) for name in used_vaults(config, job)}
     document: dict[str, Any] = {
         "cluster": _cluster(config, job, secret),
         "vaults": vaults,
@@ -69,21 +57,18 @@ def _pod_config(
         scheduled_vault = DATABASES if job.component in DATABASE_COMPONENTS else CLUSTER
         vaults.setdefault(scheduled_vault, _vault(config, job, scheduled_vault, "", secret))
         vaults[scheduled_vault]["schedule"] = job.times.cron
-    if job.is_shared:
-        document["sealing"] = "later"
-    else:
-        document |= _reporting(config, job, secret)
+    document |= _reporting(config, job, secret)
     if config.trusted_keys:
         document["trusted_keys"] = list(config.trusted_keys)
     if databases:
         document["databases"] = [_database(_with_vault_suffix(database, suffix), secret) for database in databases]
-    if config.proofs != "rows":
-        document["proofs"] = config.proofs
+    if config.fingerprints != "rows":
+        document["fingerprints"] = config.fingerprints
     if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS:
         document |= _cluster_sources(config)
     if job.component == DRILLS:
         document |= _drills(config, secret)
-    return document
+    return document, secret.keys
 
 
 def _cluster_sources(config: Config) -> dict[str, Any]:
@@ -95,25 +80,6 @@ def _cluster_sources(config: Config) -> dict[str, Any]:
     if config.server_files.extra:
         sections["server_files"] = {"extra": list(config.server_files.extra)}
     return sections
-
-
-def _sealing_pod_config(config: Config, job: CronJobSpec, secret: SecretKeys) -> dict[str, Any]:
-    """Return the configuration of the pod that seals the recovery point and reports the result."""
-    document: dict[str, Any] = {
-        "cluster": {"name": config.cluster.name},
-        "vaults": {
-            # The parent vault only carries the schedule.
-            DATABASES: _vault(config, job, DATABASES, "", secret) | {"schedule": job.times.cron},
-            **{f"{DATABASES}{suffix}": _vault(config, job, DATABASES, suffix, secret) for suffix in job.repositories},
-        },
-        "signing_key": {"file": _signing_key(job, secret)},
-        "schedule": _schedule(config, job),
-        "databases": [_database(database, secret) for share in job.databases for database in share],
-        "sealing": "together",
-    }
-    if config.trusted_keys:
-        document["trusted_keys"] = list(config.trusted_keys)
-    return document | _reporting(config, job, secret)
 
 
 def _signing_key(job: CronJobSpec, secret: SecretKeys) -> str:
@@ -154,10 +120,9 @@ def _reported_vaults(config: Config, job: CronJobSpec) -> Iterator[str]:
     """Yield the vaults whose metrics this job publishes: those that it backs up on their schedule."""
     if job.kind != job_events.BACKUP:
         return
-    for databases, suffix in zip(job.databases, job.repositories, strict=True):
-        for name in used_vaults(config, job, databases):
-            if job.component in DATABASE_COMPONENTS or name != DATABASES or config.vaults[name].schedule is None:
-                yield f"{name}{suffix}"
+    for name in used_vaults(config, job):
+        if job.component in DATABASE_COMPONENTS or name != DATABASES or config.vaults[name].schedule is None:
+            yield f"{name}{job.repository_suffix}"
 
 
 def _notify(config: Config, job: CronJobSpec, secret: SecretKeys) -> dict[str, Any]:
@@ -198,7 +163,7 @@ def _cluster(config: Config, job: CronJobSpec, secret: SecretKeys) -> dict[str, 
 
 
 def _vault(config: Config, job: CronJobSpec, name: str, suffix: str, secret: SecretKeys) -> dict[str, Any]:
-    vault, parent = config.vaults[name], config.shares.get(name, name)  # a share uses its parent's credentials
+    vault, parent = config.vaults[name], config.derived_vaults.get(name, name)  # the parent has the credentials
     passphrase = secret.require(f"{parent}-passphrase", f"vaults.{parent}.passphrase")
     section: dict[str, Any] = {
         "url": vault.url + suffix,
@@ -208,7 +173,7 @@ def _vault(config: Config, job: CronJobSpec, name: str, suffix: str, secret: Sec
         "compression": vault.compression,
         "lock_wait": max(vault.lock_wait, _LOCK_WAIT),
     }
-    if vault.key_file is not None and f"{name}{suffix}" == parent:  # per-pod repositories store their own keys
+    if vault.key_file is not None and f"{name}{suffix}" == parent:  # per-job repositories store their own keys
         section["key_file"] = secret.require(f"{parent}-borg-key", f"vaults.{parent}.key_file: Borg's key")
     if job.component == PRUNE and vault.storage_box.prune_token is not None:
         token = secret.require(

@@ -38,9 +38,6 @@ _TOLERATION_SECONDS: Final = 30
 _PERMANENT_EXIT_CODES: Final = (2, 3, 4, 12, 13, 16)
 """Failures that a retry cannot fix, such as wrong settings, wrong keys or a failed verification."""
 _CONTROL_PLANE: Final = "node-role.kubernetes.io/control-plane"
-_MAX_PARALLEL_PODS: Final = 5
-"""A Storage Box allows about ten connections."""
-INDEX: Final = "JOB_COMPLETION_INDEX"
 
 
 _RBAC_GROUP: Final = "rbac.authorization.k8s.io"
@@ -73,9 +70,6 @@ _DRILL_RULES: Final = [
 _LEASE_RULES: Final = [
     {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "patch"]}
 ]
-
-
-_JOB_RULES: Final = [{"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["get"]}]
 
 
 def labels(component: str) -> dict[str, str]:
@@ -132,19 +126,6 @@ def _job_spec(component: str) -> dict[str, Any]:
         # Retrying a verification takes hours.
         **({"podFailurePolicy": _failure_policy()} if component in VAULT_COMPONENTS else {}),
         "template": {"metadata": {"labels": labels(component)}, "spec": _pod_spec(component)},
-    }
-
-
-def indexed_job_patch(shares: int) -> dict[str, Any]:
-    """Return the patch that turns a Job into an Indexed Job. The last index seals the recovery point."""
-    return {
-        "completionMode": "Indexed",
-        "completions": shares + 1,
-        "parallelism": min(shares, _MAX_PARALLEL_PODS) + 1,
-        "backoffLimit": None,
-        "backoffLimitPerIndex": 2,
-        # A failed share must not stop the others.
-        "maxFailedIndexes": shares + 1,
     }
 
 
@@ -277,11 +258,6 @@ def lease_roles(component: str, account_namespace: str) -> list[dict[str, Any]]:
     return _role_with_binding("Role", component, _LEASE_RULES, "kube-system", account_namespace)
 
 
-def share_roles(component: str) -> list[dict[str, Any]]:
-    """Return the Role and RoleBinding that let the sealing pod see which other pods have finished."""
-    return _role_with_binding("Role", component, _JOB_RULES, name=f"drkit-{component}-shares")
-
-
 def _role_with_binding(
     kind: str, component: str, rules: Iterable[Any], namespace: str = "", account_namespace: str = "", name: str = ""
 ) -> list[dict[str, Any]]:
@@ -328,7 +304,7 @@ def egress_rules(config: Config, job: CronJobSpec, ports: Iterable[int]) -> list
         ports: the vaults' SSH ports. A policy cannot match their host names.
     """
     rules = [_dns_rule(), _tcp_rule(sorted(set(ports)))]
-    if job.uses_api or job.is_shared:
+    if job.uses_api:
         rules.append(_tcp_rule((_HTTPS_PORT, config.cronjobs.api_port), *map(str, config.cronjobs.api)))
     if job.component in (EVERYTHING, DRILLS):
         rules.append(_tcp_rule([_first_hop_port(config.cluster.ssh)]))
@@ -338,7 +314,7 @@ def egress_rules(config: Config, job: CronJobSpec, ports: Iterable[int]) -> list
         rules.append(_tcp_rule(sorted({_HTTP_PORT, _HTTPS_PORT, *health_ports})))
     elif _uses_hetzner_api(config, job):
         rules.append(_tcp_rule([_HTTPS_PORT]))
-    if any(isinstance(database, DsnDatabase) for share in job.databases for database in share):
+    if any(isinstance(database, DsnDatabase) for database in job.databases):
         rules.append(_tcp_rule(config.cronjobs.database_ports))
     if config.notify.urls or config.notify.ping:
         rules.append(_tcp_rule(config.cronjobs.ports))

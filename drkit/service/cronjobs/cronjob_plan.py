@@ -1,9 +1,9 @@
-"""The CronJobs that a configuration needs, and the distribution of databases across their pods."""
+"""The CronJobs that a configuration needs."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from pathlib import Path
@@ -11,10 +11,9 @@ from typing import Final
 
 from cronsim import CronSim
 
-from drkit.common.config import sections
+from drkit.common.config.job_repositories import group_databases
 from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase, Database
-from drkit.common.config.shares import group_databases
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError
 from drkit.service.monitor import job_events
@@ -28,7 +27,7 @@ VAULT_COMPONENTS: Final = frozenset({PRUNE, VERIFY, VERIFY_DEEP})
 """The components that access only the vaults."""
 WITHOUT_API: Final = VAULT_COMPONENTS | {EXTERNAL}
 _MAX_SUFFIX: Final = 30
-"""A CronJob's name has at most 52 characters, and an Indexed Job needs some of them for host names."""
+"""A CronJob's name has at most 52 characters."""
 _COMPONENT_BY_KIND: Final = {
     job_events.PRUNE: PRUNE,
     job_events.VERIFY: VERIFY,
@@ -54,8 +53,8 @@ class CronJobSpec:
         job_name: the name of the ``drkit schedule`` job that it runs.
         kind: the kind of that job.
         limit: the time limit in seconds.
-        databases: the databases to back up, per pod. Most jobs have one pod.
-        repositories: the suffix of the vault's repository, per pod.
+        databases: the databases to back up.
+        repository_suffix: is appended to the names and addresses of the job's vaults.
         suffix: distinguishes the names of database jobs if several namespaces have databases.
     """
 
@@ -65,8 +64,8 @@ class CronJobSpec:
     kind: str
     times: CronSchedule
     limit: float
-    databases: tuple[tuple[Database, ...], ...]
-    repositories: tuple[str, ...] = ("",)
+    databases: tuple[Database, ...]
+    repository_suffix: str = ""
     suffix: str = ""
 
     @property
@@ -91,29 +90,18 @@ class CronJobSpec:
 
     @property
     def cnpg_databases(self) -> tuple[CnpgDatabase, ...]:
-        return tuple(database for share in self.databases for database in share if isinstance(database, CnpgDatabase))
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether several pods split the databases, and an extra pod seals the recovery point."""
-        return len(self.databases) > 1
+        return tuple(database for database in self.databases if isinstance(database, CnpgDatabase))
 
     @property
     def uses_api(self) -> bool:
         return self.component not in WITHOUT_API
 
 
-def plan_cronjobs(
-    config: Config, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
-) -> tuple[CronJobSpec, ...]:
+def plan_cronjobs(config: Config) -> tuple[CronJobSpec, ...]:
     """Return the CronJobs for a configuration.
 
     Each namespace with databases gets its own job, so that no job can read two. Several such jobs also get separate
     repositories, because retention would otherwise treat each job's points as complete.
-
-    Args:
-        sizes: database sizes in bytes, by source name.
-        previous_shares: the share of each database in the previous rendering.
 
     Raises:
         ConfigurationError: no backup is scheduled, or the configuration cannot work in pods.
@@ -123,16 +111,16 @@ def plan_cronjobs(
     for job in configured_jobs(config, Path(), in_pods=True):
         timing = (job.times, job.limit)
         if job.name == f"{job_events.BACKUP}/databases":
-            planned += _database_jobs(config, job, sizes, previous_shares)
+            planned += _database_jobs(config, job)
         elif job.kind == job_events.BACKUP:
             databases = tuple(config.databases)
             planned.append(
-                CronJobSpec(EVERYTHING, config.cronjobs.namespace, job_events.BACKUP, job.kind, *timing, (databases,))
+                CronJobSpec(EVERYTHING, config.cronjobs.namespace, job_events.BACKUP, job.kind, *timing, databases)
             )
         elif job.kind in _COMPONENT_BY_KIND:
             component = _COMPONENT_BY_KIND[job.kind]
             databases = () if component in VAULT_COMPONENTS else tuple(config.databases)
-            planned.append(CronJobSpec(component, config.cronjobs.namespace, job.name, job.kind, *timing, (databases,)))
+            planned.append(CronJobSpec(component, config.cronjobs.namespace, job.name, job.kind, *timing, databases))
     if not any(job.kind == job_events.BACKUP for job in planned):
         raise ConfigurationError("vaults: no backup is scheduled", 'set vaults: {cluster: {…, schedule: "0 3 * * *"}}')
     return tuple(sorted(planned, key=lambda job: COMPONENTS.index(job.component)))
@@ -180,27 +168,20 @@ def _check_supported(config: Config) -> None:
             "drills.watchdog: local: the watchdog would die with the pod and leave the server powered off",
             "set it to a host with SSH access; if a drill targets that host, another node takes over",
         )
-    if config.cronjobs.shares > 1 and any(entry.vaults != [sections.DATABASES] for entry in config.databases):
-        raise ConfigurationError(
-            f"cronjobs.shares: databases that are split across pods can only use the vault {sections.DATABASES}",
-            "remove databases[].vaults or cronjobs.shares",
-        )
 
 
-def used_vaults(config: Config, job: CronJobSpec, databases: Iterable[Database]) -> tuple[str, ...]:
-    """Return the vaults that a pod with these databases needs."""
+def used_vaults(config: Config, job: CronJobSpec) -> tuple[str, ...]:
+    """Return the vaults that a job needs."""
     if job.component in VAULT_COMPONENTS:
         return tuple(config.vaults)
     if job.component not in DATABASE_COMPONENTS:
-        return tuple(name for name in config.vaults if name not in config.shares)
-    referenced = {name for database in databases for name in database.vaults}
+        return tuple(name for name in config.vaults if name not in config.derived_vaults)
+    referenced = {name for database in job.databases for name in database.vaults}
     return tuple(name for name in config.vaults if name in referenced)
 
 
-def _database_jobs(
-    config: Config, backup: ScheduledJob, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
-) -> list[CronJobSpec]:
-    groups = group_databases(config, sizes, previous_shares)
+def _database_jobs(config: Config, backup: ScheduledJob) -> list[CronJobSpec]:
+    groups = group_databases(config)
     several = sum(bool(group.namespace) for group in groups) > 1
     planned = []
     for group in groups:
@@ -215,8 +196,8 @@ def _database_jobs(
                 backup.kind,
                 backup.times,
                 backup.limit,
-                group.shares,
-                group.repositories,
+                group.databases,
+                group.repository_suffix,
                 suffix,
             )
         )

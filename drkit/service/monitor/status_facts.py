@@ -316,7 +316,7 @@ def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: C
         points=sum(name in point.vaults for point in catalog.points),
         unsealed=len(catalog.unsealed.get(name, ())),
         busy=isinstance(failed, VaultLocked),
-        has_pod_repositories=any(parent == name and share != WAL for share, parent in config.shares.items()),
+        has_pod_repositories=any(parent == name and share != WAL for share, parent in config.derived_vaults.items()),
         coverage=verify_results.measure_coverage(reads, now, configured.read_every)
         if configured and failed is None
         else None,

@@ -141,7 +141,7 @@ def ssh_key_checks(config: Config) -> list[CheckSpec]:
     return [
         CheckSpec(f"SSH key of vault {name}", partial(_check_key, name, vault), _CHECK_SECONDS)
         for name, vault in config.vaults.items()
-        if vault.is_remote and name not in config.shares
+        if vault.is_remote and name not in config.derived_vaults
     ]
 
 

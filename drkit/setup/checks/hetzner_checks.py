@@ -229,7 +229,7 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
     if config.cluster.token is not None:
         yield "cluster.token", config.cluster.token, False
     for name, vault in config.vaults.items():
-        if vault.storage_box.token is not None and name not in config.shares:
+        if vault.storage_box.token is not None and name not in config.derived_vaults:
             yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
     if config.drills.token is not None:
         yield "drills.token", config.drills.token, bool(config.drills.allow)
@@ -274,7 +274,7 @@ def _check_token(config: Config, secret: Secret, section: str, *, needs_write: b
 def _check_token_scope(config: Config, token: str, summary: str) -> Finding:
     """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
     api = storage_box.connect(token)
-    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.shares]
+    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults]
     hint = "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection"
     try:
         names = sorted({box.name for url in urls if (box := storage_box.find_storage_box(api, url))})

@@ -285,7 +285,7 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
         # No databases are expected without a vault for them. The manifests source reports the API error.
         return failed or ([FailedSource("database", None, error)] if DATABASES in config.vaults else [])
     clusters = sorted({*listed, *entries})
-    checksums = config.proofs == "content"
+    checksums = config.fingerprints == "content"
 
     def discover(cluster: PostgresCluster) -> list[Source]:
         return _discover_sources(kube, cluster, entries.get(cluster), checksums=checksums)

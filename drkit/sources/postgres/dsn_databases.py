@@ -143,7 +143,7 @@ def dsn_sources(config: Config) -> list[Source]:
         DatabaseSource(
             f"database/{entry.name}",
             dsn,
-            content_checksums=config.proofs == "content",
+            content_checksums=config.fingerprints == "content",
             staging=config.staging,
             bin_dirs=tuple(config.postgresql.bin_dirs),
             vaults=tuple(entry.vaults),

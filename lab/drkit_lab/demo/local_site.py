@@ -47,7 +47,7 @@ vaults:
     keep: {{daily: 7, weekly: 4}}
 
 signing_key: {{file: secrets/signing.key}}      # created by the first backup
-proofs: content                               # a checksum for each table, in addition to its row count
+fingerprints: content                         # a checksum for each table, in addition to its row count
 
 databases:
   - {{name: shop, dsn: {{file: secrets/shop.dsn}}}}

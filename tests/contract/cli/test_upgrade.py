@@ -1,7 +1,7 @@
 """Vaults that earlier versions wrote stay usable.
 
 Each archive in ``earlier_versions`` has ``vault`` and ``signing.key.pub`` of a ``Site``, after that version backed up
-the database ``small`` as ``shop`` with ``proofs: content``. Add one for each release.
+the database ``small`` as ``shop`` with ``fingerprints: content``. Add one for each release.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit.providers.hetzner import storage_box
-from drkit.service.cronjobs.cronjob_config import pod_configs
+from drkit.service.cronjobs.cronjob_config import pod_config
 from drkit.service.cronjobs.cronjob_objects import egress_rules
 from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from drkit.setup.checks import hetzner_checks
@@ -151,10 +151,8 @@ def test_only_the_prune_job_gets_the_prune_token() -> None:
         name: vault | {"storage_box": TOKENS} for name, vault in cronjobs_tree.config_document()["vaults"].items()
     }
     pods = cronjobs_tree.config(vaults=vaults)
-    assert [job.kind for job in plan_cronjobs(pods, {}, {}) if "prune_token" in str(pod_configs(pods, job))] == [
-        "prune"
-    ]
-    (prune,) = (job for job in plan_cronjobs(pods, {}, {}) if job.kind == "prune")
+    assert [job.kind for job in plan_cronjobs(pods) if "prune_token" in str(pod_config(pods, job))] == ["prune"]
+    (prune,) = (job for job in plan_cronjobs(pods) if job.kind == "prune")
     assert {"ports": [{"protocol": "TCP", "port": 443}]} in egress_rules(pods, prune, [23])
 
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import yaml
 
-from drkit.backup import merge_runs
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
@@ -22,7 +21,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
 from drkit.service.cronjobs.kustomize import render_tree
-from drkit.vault.points import archive_names, catalog, signing
+from drkit.vault.points import catalog, signing
 from tests.support.clocks import ManualClock
 from tests.support.schedule.cronjobs_tree import config
 from tests.support.vault.memory_vault import MemoryVault
@@ -53,25 +52,24 @@ class Pods:
     """The rendered jobs of a cluster. Each pod has its own configuration, state and vault names."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **overrides: Any) -> None:
-        self.configs: dict[str, list[Config]] = {}
-        """The configurations of each job's pods, by pod index."""
-        for path, text in sorted(render_tree(config(**overrides), "x", {}, {}).files.items()):
+        self.configs: dict[str, Config] = {}
+        for path, text in sorted(render_tree(config(**overrides), "x").files.items()):
             subdirectory, _, name = path.removeprefix("overlays/x/").partition("/")
             if name.startswith("drkit"):
                 document = yaml.safe_load(text.replace(SECRETS_DIR, str(directory)))
-                self.configs.setdefault(subdirectory, []).append(Config.model_validate(document))
+                self.configs[subdirectory] = Config.model_validate(document)
         self.clock = ManualClock(START_TIME)
         self._directory = directory
         self._monkeypatch = monkeypatch
         self._box: dict[str, MemoryVault] = {}
-        key = signing.load_or_create_signer(self.configs[EVERYTHING][0], may_create=True)
+        key = signing.load_or_create_signer(self.configs[EVERYTHING], may_create=True)
         (directory / "databases-signing.key").write_text(key.delegate())
 
-    def _pod(self, job: str, index: int = 0) -> tuple[Config, dict[str, MemoryVault]]:
+    def _pod(self, job: str) -> tuple[Config, dict[str, MemoryVault]]:
         """Switch to a new pod's environment, and return its configuration and vaults."""
-        self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / f"{job}-{index}"))
-        self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{index}-{self.clock.now():%d-%H}"))
-        settings, vaults = self.configs[job][index], {}
+        self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / job))
+        self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{self.clock.now():%d-%H}"))
+        settings, vaults = self.configs[job], {}
         for name, vault in settings.vaults.items():
             vaults[name] = self._box.setdefault(vault.url, MemoryVault(vault.url.rpartition("/")[2]))
             vaults[name].name = name
@@ -79,25 +77,13 @@ class Pods:
 
     def back_up(self, job: str) -> str:
         """Run a backup job and return the recovery point ID."""
-        *shares, last = range(len(self.configs[job]))
-        if not shares:
-            return self._store(job, last)
-        point = archive_names.shared_point_id(self.clock.now(), job)
-        for index in shares:
-            self._store(job, index, point)
-        settings, vaults = self._pod(job, last)
-        expected = [name for database in settings.databases for name in source_names(database)]
-        del vaults["databases"]  # as in the command: this vault only provides the job's schedule
-        return merge_runs.seal_merged_point(settings, vaults, point, expected, PlainReporter()).descriptor.id
-
-    def _store(self, job: str, index: int, part_of: str = "") -> str:
-        settings, vaults = self._pod(job, index)
+        settings, vaults = self._pod(job)
         sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
         for database in settings.databases:
             sources += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
         return (
             BackupRun(settings, vaults, self.clock, PlainReporter())
-            .execute(BackupRequest(sources=sources, part_of=part_of))
+            .execute(BackupRequest(sources=sources))
             .descriptor.id
         )
 
@@ -120,12 +106,12 @@ class Pods:
         return {point.id: point.complete for point in listing.points}
 
 
-@pytest.mark.parametrize(("clusters", "shares"), [(["a/x"], 1), (["a/x", "b/y"], 1), (["a/x"], 2)])
+@pytest.mark.parametrize("clusters", [["a/x"], ["a/x", "b/y"]])
 def test_nightly_backup_and_prune_raise_no_false_alarm(
-    clusters: list[str], shares: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    clusters: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     databases = [{"cnpg": cluster, "databases": ["blog", "shop"]} for cluster in clusters]
-    pods = Pods(tmp_path, monkeypatch, databases=databases, cronjobs={"shares": shares})
+    pods = Pods(tmp_path, monkeypatch, databases=databases)
     jobs = [name for name in pods.configs if name.startswith("databases-")]
     assert len(jobs) == len(clusters)
     pruned: set[str] = set()

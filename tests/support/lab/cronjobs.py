@@ -63,7 +63,7 @@ def render_lab_tree(
         changed |= {"schedule": {"drills": {"cron": "0 1 1 1 *", "suite": SUITE}}, "drills": dict(drills)}
     _make_paths_absolute(changed, Path(lab["config"]).parent)
     (directory / "drkit.yaml").write_text(json.dumps(changed))
-    return render_tree(load_config(directory / "drkit.yaml"), "lab", {}, {})
+    return render_tree(load_config(directory / "drkit.yaml"), "lab")
 
 
 def _make_paths_absolute(document: Any, directory: Path) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 import yaml
 
+from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import Config
-from drkit.common.config.shares import share_repositories
 from drkit.service.cronjobs.kustomize import KustomizeTree
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.cluster_checks import ApiPermission
@@ -37,7 +37,7 @@ def config_document(**extra: Any) -> dict[str, Any]:
 def config(**extra: Any) -> Config:
     """Return the parsed configuration, including the repositories of the pods."""
     parsed = Config.model_validate(config_document(**extra))
-    return parsed.with_shares(share_repositories(parsed))
+    return parsed.with_derived_vaults(job_repositories(parsed))
 
 
 def documents(text: str) -> list[dict[str, Any]]:

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
@@ -29,7 +28,7 @@ REMOTE_VAULT = {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}, "schedule
 )
 def test_configuration_unusable_in_pods_is_rejected(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
-        render_tree(config(**change), "x", {}, {})
+        render_tree(config(**change), "x")
 
 
 def test_jobs_that_are_not_rendered_are_reported(tmp_path: Path) -> None:
@@ -54,33 +53,6 @@ def test_removed_job_causes_a_warning_to_delete_it(tmp_path: Path) -> None:
     second = CliRunner().invoke(app, [*arguments, str(tmp_path / "drkit.yaml")])
     [warning] = json.loads(second.stdout)["warnings"]
     assert f"kubectl delete -k {tmp_path}/tree/overlays/x/drills-drkit" in warning
-
-
-def test_rendering_again_keeps_databases_in_their_shares(tmp_path: Path) -> None:
-    names = [f"shop{number}" for number in range(6)]
-    points = tmp_path / "points.json"
-    listed = [{"name": f"database/postgres/main-db/{name}", "size": 10} for name in names]
-    points.write_text(json.dumps({"points": [{"sources": listed}]}))
-
-    def rendered(databases: list[str]) -> dict[str, int]:
-        cnpg = [{"cnpg": "postgres/main-db", "databases": databases}]
-        (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(databases=cnpg, cronjobs={"shares": 3})))
-        argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml"), "--to", str(tmp_path / "out")]
-        result = CliRunner().invoke(app, [*argv, "--overlay", "mine", "--points", str(points), "--json"])
-        assert result.exit_code == 0, result.output
-        assert json.loads(result.stdout)["secrets"][0]["name"] == "drkit-databases"
-        directory = tmp_path / "out/overlays/mine/databases-postgres"
-        return {
-            name: index
-            for index in range(3)
-            for name in yaml.safe_load((directory / f"drkit-{index}.yaml").read_text())["databases"][0]["databases"]
-        }
-
-    first = rendered(names)
-    second = rendered([*names, "another"])
-    assert {name: second[name] for name in names} == first
-    third = rendered(names[1:])
-    assert third == {name: first[name] for name in names[1:]}
 
 
 def test_files_are_printed_without_an_output_directory(tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
         (MINIMAL + "vault: 1\n", "3:1: vault", "unknown key"),
         (MINIMAL + "cluster:\n  nam: x\n", "4:3: cluster.nam", "unknown key"),
         (MINIMAL + "cluster:\n  name: [x]\n", "4:3: cluster.name", "string"),
-        (MINIMAL + "proofs: all\n", "3:1: proofs", "'rows' or 'content'"),
+        (MINIMAL + "fingerprints: all\n", "3:1: fingerprints", "'rows' or 'content'"),
         (MINIMAL + "signing_key: {file: a, env: B}\n", "3:1: signing_key", "exactly one of"),
         (MINIMAL + "trusted_keys: [abc]\n", "3:16: trusted_keys.0", "expected"),
         (MINIMAL + "cluster: {name: a}\ncluster: {name: b}\n", "4:1: cluster", "duplicated key"),

@@ -32,7 +32,7 @@ def _committed(overlay: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("overlay", OVERLAYS)
 def test_committed_tree_matches_the_rendered_one(overlay: str) -> None:
-    rendered = render_tree(load_config(COMMITTED / f"{overlay}.drkit.yaml"), overlay, {}, {})
+    rendered = render_tree(load_config(COMMITTED / f"{overlay}.drkit.yaml"), overlay)
     assert _committed(overlay) == dict(rendered.files)
 
 
@@ -71,7 +71,7 @@ def test_reference_cluster_has_backup_prune_and_verify_jobs() -> None:
 
 
 def test_pods_meet_the_restricted_pod_security_standard() -> None:
-    jobs = of_kind(render_tree(config(**ALL_JOBS), "x", {}, {}), "CronJob")
+    jobs = of_kind(render_tree(config(**ALL_JOBS), "x"), "CronJob")
     assert set(jobs) == {f"drkit-{component}" for component in COMPONENTS}
     for job in jobs.values():
         pod = cronjob_pod_spec(job)
@@ -94,7 +94,7 @@ def test_pods_meet_the_restricted_pod_security_standard() -> None:
 
 def test_dead_node_does_not_block_later_jobs() -> None:
     """Only drills get a grace period, since it means waiting for the kubelet."""
-    jobs = of_kind(render_tree(config(**ALL_JOBS, cronjobs={"shares": 2}), "x", {}, {}), "CronJob")
+    jobs = of_kind(render_tree(config(**ALL_JOBS), "x"), "CronJob")
     drills = jobs.pop("drkit-drills")
     assert cronjob_pod_spec(drills)["terminationGracePeriodSeconds"] > 0
     assert drills["spec"]["jobTemplate"]["spec"]["backoffLimit"] == 0
@@ -108,9 +108,9 @@ def test_dead_node_does_not_block_later_jobs() -> None:
         assert ("podFailurePolicy" in job) is (name in {"drkit-prune", "drkit-verify", "drkit-verify-deep"})
 
 
-def test_roaming_backup_has_no_volume_claim() -> None:
+def test_stateless_backup_has_no_volume_claim() -> None:
     """A claim would bind the pod to a node. Jobs that compare with earlier runs keep theirs."""
-    tree = render_tree(config(**ALL_JOBS, cronjobs={"roam": True, "storage": "3Gi"}), "x", {}, {})
+    tree = render_tree(config(**ALL_JOBS, cronjobs={"stateless": True, "storage": "3Gi"}), "x")
     backups = {"drkit-databases", "drkit-external-databases", "drkit-everything"}
     jobs, claims = of_kind(tree, "CronJob"), of_kind(tree, "PersistentVolumeClaim")
     assert set(claims) == set(jobs) - backups
@@ -130,7 +130,7 @@ def test_times_limits_and_time_zone_follow_the_schedule() -> None:
         "verify": "5 6 * * *",
         "verify_deep": {"cron": "0 5 * * 0", "limit": "24h"},
     }
-    rendered = render_tree(config(schedule=schedule), "x", {}, {})
+    rendered = render_tree(config(schedule=schedule), "x")
     found = of_kind(rendered, "CronJob")
     # The deadline is three hours of waiting for the vault plus the job's time limit.
     assert {
@@ -176,6 +176,6 @@ def test_run_skipped_by_daylight_saving_time_is_predicted(cron: str, zone: str, 
     ],
 )
 def test_image_reference_is_split_for_kustomize(image: str, expected: dict[str, str]) -> None:
-    rendered = render_tree(config(cronjobs={"image": image}), "x", {}, {})
+    rendered = render_tree(config(cronjobs={"image": image}), "x")
     found = yaml.safe_load(rendered.files["overlays/x/databases-postgres/kustomization.yaml"])
     assert found["images"] == [{"name": "drkit", **expected}]

@@ -19,7 +19,7 @@ READ_VERBS = {"get", "list", "watch"}
 
 
 def test_jobs_have_least_privilege() -> None:
-    rendered = render_tree(config(**ALL_JOBS), "x", {}, {})
+    rendered = render_tree(config(**ALL_JOBS), "x")
     rules: dict[str, list[tuple[str, str, dict[str, Any]]]] = {}
     bound = set()
     for _, obj in objects(rendered):
@@ -56,14 +56,14 @@ def test_jobs_have_least_privilege() -> None:
 @pytest.mark.parametrize("component", COMPONENTS)
 @pytest.mark.parametrize("permission", PROXIES, ids=str)
 def test_exec_and_proxy_access_is_limited_to_database_pods(component: str, permission: ApiPermission) -> None:
-    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), f"drkit-{component}")
+    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x"), f"drkit-{component}")
     assert not covers(permissions, permission)
     in_databases = ApiPermission("create", "", "pods/exec", "postgres")
     assert covers(permissions, in_databases) is (component in {"databases", "everything", "drills"})
 
 
 def test_drill_job_has_all_drill_permissions() -> None:
-    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), "drkit-drills")
+    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x"), "drkit-drills")
     for permission in cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE):
         assert covers(permissions, permission), permission
     for right in cluster_checks.load_permissions(cluster_checks.DATABASES_RBAC_FILE):
@@ -71,7 +71,7 @@ def test_drill_job_has_all_drill_permissions() -> None:
 
 
 def test_network_policies_deny_ingress_and_limit_egress() -> None:
-    policies = of_kind(render_tree(config(**ALL_JOBS), "x", {}, {}), "NetworkPolicy")
+    policies = of_kind(render_tree(config(**ALL_JOBS), "x"), "NetworkPolicy")
     ports = {}
     for name, policy in policies.items():
         assert policy["spec"]["ingress"] == []
@@ -90,7 +90,7 @@ def _egress_ports(tree: KustomizeTree, name: str) -> set[int]:
 
 def test_configured_database_ports_are_allowed() -> None:
     """The ports cannot be read from connection strings, which are secret."""
-    rendered = render_tree(config(**ALL_JOBS, cronjobs={"database_ports": [6432, 25060]}), "x", {}, {})
+    rendered = render_tree(config(**ALL_JOBS, cronjobs={"database_ports": [6432, 25060]}), "x")
     assert _egress_ports(rendered, "drkit-external-databases") == {53, 23, 6432, 25060}
     assert _egress_ports(rendered, "drkit-everything") >= {6432, 25060}
 
@@ -105,19 +105,19 @@ def test_configured_database_ports_are_allowed() -> None:
     ],
 )
 def test_only_the_port_of_the_first_ssh_hop_is_allowed(ssh: dict[str, Any], port: int) -> None:
-    rendered = render_tree(config(cluster={"ssh": ssh}), "x", {}, {})
+    rendered = render_tree(config(cluster={"ssh": ssh}), "x")
     assert _egress_ports(rendered, "drkit-everything") == {53, 23, 443, 6443, port}
 
 
 def test_drill_job_may_reach_the_health_check_ports() -> None:
     health = [{"url": "https://docfast.example:8443/health"}, {"url": "http://docfast.example/health"}]
-    rendered = render_tree(config(**ALL_JOBS, health=health), "x", {}, {})
+    rendered = render_tree(config(**ALL_JOBS, health=health), "x")
     assert _egress_ports(rendered, "drkit-drills") >= {80, 443, 8443}
 
 
 def test_command_sources_and_volumes_get_permissions_only_in_their_namespaces() -> None:
     sources = {"command_sources": [{"workload": "shop/db", "preset": "mysql"}], "volumes": [{"claim": "blog/files"}]}
-    rendered = render_tree(config(**sources), "x", {}, {})
+    rendered = render_tree(config(**sources), "x")
     added = [obj for _, obj in objects(rendered) if obj["metadata"]["name"] == "drkit-everything-sources"]
     roles = cluster_checks.role_permissions(added)
     assert set(map(str, roles)) == {
@@ -132,5 +132,5 @@ def test_command_sources_and_volumes_get_permissions_only_in_their_namespaces() 
 
 
 def test_custom_api_port_replaces_the_default() -> None:
-    rendered = render_tree(config(cronjobs={"api_port": 7443}), "x", {}, {})
+    rendered = render_tree(config(cronjobs={"api_port": 7443}), "x")
     assert _egress_ports(rendered, "drkit-everything") == {53, 23, 443, 7443, 22}

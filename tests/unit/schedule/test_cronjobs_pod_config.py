@@ -21,7 +21,7 @@ def test_no_secret_or_secret_location_is_rendered(tmp_path: Path) -> None:
     text = json.dumps(config_document(**ALL_JOBS, cronjobs={}))
     file = tmp_path / "drkit.yaml"
     file.write_text(text.replace("/root/keys/passphrase", "passphrase"))
-    rendered = render_tree(load_config(file), "x", {}, {})
+    rendered = render_tree(load_config(file), "x")
     output = "".join(rendered.files.values())
     for sensitive in ("very-secret", str(tmp_path), "/root/", "BILLING_DSN"):
         assert sensitive not in output
@@ -30,7 +30,7 @@ def test_no_secret_or_secret_location_is_rendered(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("overlay", OVERLAYS)
 def test_pod_configuration_is_valid_and_its_files_are_in_the_secret(overlay: str, tmp_path: Path) -> None:
-    rendered = render_tree(load_config(COMMITTED / f"{overlay}.drkit.yaml"), overlay, {}, {})
+    rendered = render_tree(load_config(COMMITTED / f"{overlay}.drkit.yaml"), overlay)
     keys = {job.directory: set(secret.keys) for job, secret in zip(rendered.jobs, rendered.secrets, strict=True)}
     checked = 0
     for path, text in rendered.files.items():
@@ -43,7 +43,7 @@ def test_pod_configuration_is_valid_and_its_files_are_in_the_secret(overlay: str
         if directory.startswith("prune"):
             referenced = {f"{key}.pub" if key == "signing.key" else key for key in referenced}
         assert referenced <= keys[directory]
-        uses_api = directory.startswith(("databases", "everything", "drills")) and config.sealing != "together"
+        uses_api = directory.startswith(("databases", "everything", "drills"))
         assert (config.cluster.kubeconfig == "in-cluster") is uses_api
         assert all(vault.ssh.known_hosts and vault.ssh.key for vault in config.vaults.values())
         checked += 1
@@ -61,7 +61,7 @@ def test_pod_gets_the_notification_settings_of_its_job() -> None:
         "on": ["failure"],
         "ping": {"backup/databases": {"env": "A"}, "verify-deep": {"env": "B"}},
     }
-    rendered = render_tree(config(notify=notify, cronjobs={"ports": [8443]}), "x", {}, {})
+    rendered = render_tree(config(notify=notify, cronjobs={"ports": [8443]}), "x")
     secrets = {secret.name: set(secret.keys) for secret in rendered.secrets}
     assert secrets["drkit-databases"] >= {"notify-url-0", "notify-ping-backup_2f_databases"}
     assert secrets["drkit-verify-deep"] >= {"notify-url-0", "notify-ping-verify-deep"}
@@ -73,7 +73,7 @@ def test_pod_gets_the_notification_settings_of_its_job() -> None:
 
 def test_each_pod_pushes_its_own_metrics() -> None:
     metrics = {"push": "http://pushgateway.monitoring:9091", "textfile": "/var/lib/drkit.prom"}
-    rendered = render_tree(config(metrics=metrics), "x", {}, {})
+    rendered = render_tree(config(metrics=metrics), "x")
     by_job = {
         path.split("/")[2]: Config.model_validate(yaml.safe_load(text)).metrics
         for path, text in rendered.files.items()
@@ -93,20 +93,8 @@ def test_each_pod_pushes_its_own_metrics() -> None:
         assert 9091 in {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
 
 
-def test_only_the_sealing_pod_of_an_indexed_job_pushes_metrics() -> None:
-    databases = [{"cnpg": "postgres/main-db", "databases": ["a", "b"]}]
-    shared = config(metrics={"push": "https://gateway.example"}, databases=databases, cronjobs={"shares": 2})
-    files = render_tree(shared, "x", {}, {}).files
-    pods = [yaml.safe_load(files[f"overlays/x/databases-postgres/drkit-{index}.yaml"]) for index in range(3)]
-    assert [pod.get("metrics", {}).get("part", {}).get("vaults") for pod in pods] == [
-        None,
-        None,
-        ["databases-0", "databases-1"],
-    ]
-
-
 def test_prune_pod_has_only_the_public_signing_key() -> None:
-    keys = {secret.name: set(secret.keys) for secret in render_tree(config(), "x", {}, {}).secrets}
+    keys = {secret.name: set(secret.keys) for secret in render_tree(config(), "x").secrets}
     assert "signing.key" not in keys["drkit-prune"]
     assert "signing.key.pub" in keys["drkit-prune"]
     assert "signing.key" in keys["drkit-verify"]
@@ -120,7 +108,7 @@ def test_only_the_prune_pod_has_the_prune_key() -> None:
     }
     vaults["cluster"]["schedule"] = "0 3 * * *"
     full_config = config(vaults=vaults, cluster={"vaults": list(vaults)}, databases=[])
-    rendered = render_tree(full_config, "x", {}, {})
+    rendered = render_tree(full_config, "x")
     keys = {secret.name: set(secret.keys) for secret in rendered.secrets}
     for name in vaults:
         assert {f"{name}-prune-key", f"{name}-passphrase"} <= keys["drkit-prune"]
@@ -133,7 +121,7 @@ def test_only_the_prune_pod_has_the_prune_key() -> None:
 def test_borg_key_file_is_passed_to_pods() -> None:
     vaults = config_document()["vaults"]
     vaults["databases"]["key_file"] = "/root/keys/borg"
-    rendered = render_tree(config(vaults=vaults, databases=[{"cnpg": "a/x"}, {"cnpg": "b/y"}]), "x", {}, {})
+    rendered = render_tree(config(vaults=vaults, databases=[{"cnpg": "a/x"}, {"cnpg": "b/y"}]), "x")
     for job in ("everything", "prune", "verify"):
         text = rendered.files[f"overlays/x/{job}-drkit/drkit.yaml"]
         found = Config.model_validate(yaml.safe_load(text)).vaults
@@ -157,7 +145,7 @@ def test_job_has_exactly_the_vaults_of_its_sources() -> None:
     )
     found = {
         path.split("/")[2]: Config.model_validate(yaml.safe_load(text))
-        for path, text in render_tree(full_config, "x", {}, {}).files.items()
+        for path, text in render_tree(full_config, "x").files.items()
         if path.endswith("/drkit.yaml")
     }
     assert {name: set(pod.vaults) for name, pod in found.items()} == {
@@ -182,7 +170,7 @@ def test_pods_read_archives_as_often_as_configured() -> None:
     """``read_every`` reaches the pods that verify."""
     document = config_document(cronjobs={})
     document["vaults"] = {name: {**vault, "read_every": "7d"} for name, vault in document["vaults"].items()}
-    files = render_tree(Config.model_validate(document), "x", {}, {}).files
+    files = render_tree(Config.model_validate(document), "x").files
     for job in ("verify", "verify-deep"):
         pod = Config.model_validate(yaml.safe_load(files[f"overlays/x/{job}-drkit/drkit.yaml"]))
         assert {vault.read_every for vault in pod.vaults.values()} == {7 * 86400}

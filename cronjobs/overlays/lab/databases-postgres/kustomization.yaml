@@ -10,9 +10,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 configMapGenerator:
 - files:
-  - drkit-0.yaml
-  - drkit-1.yaml
-  - drkit-2.yaml
+  - drkit.yaml
   name: drkit-databases
 images:
 - name: drkit
@@ -24,4 +22,3 @@ patches:
 - path: patches.yaml
 resources:
 - "../../../base/databases"
-- shares.yaml

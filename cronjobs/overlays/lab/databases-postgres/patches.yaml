@@ -7,12 +7,6 @@ spec:
   jobTemplate:
     spec:
       activeDeadlineSeconds: 54300
-      backoffLimit: null
-      backoffLimitPerIndex: 2
-      completionMode: Indexed
-      completions: 3
-      maxFailedIndexes: 3
-      parallelism: 3
       template:
         spec:
           containers:
@@ -24,22 +18,7 @@ spec:
             - "10800"
             - "--allow-partial"
             - "--config"
-            - "/etc/drkit/config/drkit-$(JOB_COMPLETION_INDEX).yaml"
-            env:
-            - name: JOB_COMPLETION_INDEX
-              valueFrom:
-                fieldRef:
-                  fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-            - name: XDG_STATE_HOME
-              value: "/var/lib/drkit/$(JOB_COMPLETION_INDEX)"
-            - name: DRKIT_JOB_NAMESPACE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.namespace
-            - name: DRKIT_JOB_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"
+            - /etc/drkit/config/drkit.yaml
             name: drkit
   schedule: "0 */6 * * *"
   suspend: false

@@ -12,9 +12,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 configMapGenerator:
 - files:
-  - drkit-0.yaml
-  - drkit-1.yaml
-  - drkit-2.yaml
+  - drkit.yaml
   name: drkit-external-databases
 images:
 - name: drkit
@@ -26,4 +24,3 @@ patches:
 - path: patches.yaml
 resources:
 - "../../../base/external-databases"
-- shares.yaml

@@ -7,12 +7,6 @@ spec:
   jobTemplate:
     spec:
       activeDeadlineSeconds: 54300
-      backoffLimit: null
-      backoffLimitPerIndex: 2
-      completionMode: Indexed
-      completions: 3
-      maxFailedIndexes: 3
-      parallelism: 3
       template:
         spec:
           containers:
@@ -24,22 +18,7 @@ spec:
             - "10800"
             - "--allow-partial"
             - "--config"
-            - "/etc/drkit/config/drkit-$(JOB_COMPLETION_INDEX).yaml"
-            env:
-            - name: JOB_COMPLETION_INDEX
-              valueFrom:
-                fieldRef:
-                  fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-            - name: XDG_STATE_HOME
-              value: "/var/lib/drkit/$(JOB_COMPLETION_INDEX)"
-            - name: DRKIT_JOB_NAMESPACE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.namespace
-            - name: DRKIT_JOB_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"
+            - /etc/drkit/config/drkit.yaml
             name: drkit
   schedule: "0 */6 * * *"
   suspend: false
@@ -64,11 +43,6 @@ spec:
     - port: 23
       protocol: TCP
   - ports:
-    - port: 443
-      protocol: TCP
-    - port: 6443
-      protocol: TCP
-  - ports:
     - port: 5432
       protocol: TCP
   - ports:
@@ -83,12 +57,3 @@ spec:
   resources:
     requests:
       storage: 256Mi
----
-apiVersion: v1
-automountServiceAccountToken: true
-kind: ServiceAccount
-metadata:
-  labels:
-    app.kubernetes.io/component: external-databases
-    app.kubernetes.io/name: drkit
-  name: drkit-external-databases

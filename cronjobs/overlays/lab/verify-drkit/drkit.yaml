@@ -4,10 +4,8 @@ cluster:
   vaults:
   - cluster
   - databases
-  - databases-postgres-0
-  - databases-postgres-1
-  - databases-external-databases-0
-  - databases-external-databases-1
+  - databases-postgres
+  - databases-external-databases
 notify:
   urls:
   - file: /etc/drkit/secrets/notify-url-0
@@ -47,7 +45,7 @@ vaults:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
     url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db"
-  databases-external-databases-0:
+  databases-external-databases:
     compression: "zstd,1"
     keep:
       daily: 7
@@ -59,8 +57,8 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-external-databases-0"
-  databases-external-databases-1:
+    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-external-databases"
+  databases-postgres:
     compression: "zstd,1"
     keep:
       daily: 7
@@ -72,30 +70,4 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-external-databases-1"
-  databases-postgres-0:
-    compression: "zstd,1"
-    keep:
-      daily: 7
-      weekly: 4
-    lock_wait: 3600.0
-    passphrase:
-      file: /etc/drkit/secrets/databases-passphrase
-    remote_path: borg-1.4
-    ssh:
-      key: /etc/drkit/secrets/databases-ssh-key
-      known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-postgres-0"
-  databases-postgres-1:
-    compression: "zstd,1"
-    keep:
-      daily: 7
-      weekly: 4
-    lock_wait: 3600.0
-    passphrase:
-      file: /etc/drkit/secrets/databases-passphrase
-    remote_path: borg-1.4
-    ssh:
-      key: /etc/drkit/secrets/databases-ssh-key
-      known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-postgres-1"
+    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-postgres"

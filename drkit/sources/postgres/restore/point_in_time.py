@@ -279,7 +279,7 @@ class PointInTimeRecovery:
             if unlogged := ", ".join(name for (name,) in session.execute(_LIST_UNLOGGED_TABLES)):
                 self.warnings.append(f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}")
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
-        checksums = self._archive.config.proofs == "content"
+        checksums = self._archive.config.fingerprints == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, checksums=checksums) as dump:
             return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
 

@@ -6,15 +6,21 @@ databases:
 - cnpg: postgres/main-db
   databases:
   - docfast
+  - docfast_staging
   vaults:
-  - databases-postgres-0
+  - databases-postgres
+notify:
+  ping:
+    backup/databases:
+      file: /etc/drkit/secrets/notify-ping-backup
+  urls:
+  - file: /etc/drkit/secrets/notify-url-0
 schedule:
   limit: 43200.0
   prune: null
   time_zone: Europe/Berlin
   verify: null
   verify_deep: null
-sealing: later
 signing_key:
   file: /etc/drkit/secrets/databases-signing.key
 vaults:
@@ -32,7 +38,7 @@ vaults:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
     url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db"
-  databases-postgres-0:
+  databases-postgres:
     compression: "zstd,1"
     keep:
       daily: 7
@@ -44,4 +50,4 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-postgres-0"
+    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-postgres"

@@ -6,14 +6,24 @@ databases:
     file: /etc/drkit/secrets/dsn-billing
   name: billing
   vaults:
-  - databases-external-databases-0
+  - databases-external-databases
+- dsn:
+    file: /etc/drkit/secrets/dsn-shop
+  name: shop
+  vaults:
+  - databases-external-databases
+notify:
+  ping:
+    backup/databases:
+      file: /etc/drkit/secrets/notify-ping-backup
+  urls:
+  - file: /etc/drkit/secrets/notify-url-0
 schedule:
   limit: 43200.0
   prune: null
   time_zone: Europe/Berlin
   verify: null
   verify_deep: null
-sealing: later
 signing_key:
   file: /etc/drkit/secrets/databases-signing.key
 vaults:
@@ -31,7 +41,7 @@ vaults:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
     url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db"
-  databases-external-databases-0:
+  databases-external-databases:
     compression: "zstd,1"
     keep:
       daily: 7
@@ -43,4 +53,4 @@ vaults:
     ssh:
       key: /etc/drkit/secrets/databases-ssh-key
       known_hosts: /etc/drkit/secrets/databases-known-hosts
-    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-external-databases-0"
+    url: "ssh://u1-sub1@192.0.2.10:23/./k3s-db-external-databases"
