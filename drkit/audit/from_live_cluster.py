@@ -31,6 +31,8 @@ from drkit.audit.audit_snapshot import (
 )
 from drkit.audit.k3s_servers import with_servers
 from drkit.audit.settings import request_routing
+from drkit.backup import recoverability
+from drkit.backup.recoverability import assess_recoverability
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
@@ -38,18 +40,15 @@ from drkit.cluster.kube.api import KubeApi, KubeClient, Object, get_if_exists, l
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.nodes import inventory
 from drkit.cluster.sql.pod_client import PodClient
-from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
+from drkit.sources.kinds import find_kind
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.vault.points.descriptor import Descriptor
-from drkit.vault.points.recoverability import assess_recoverability
-from drkit.vault.points.selection import backup_group
 from drkit.vault.points.signing import Verifier
 from drkit.vault.vault import Vault
 
@@ -226,7 +225,7 @@ def vault_location(url: str) -> str:
 
 def _source_age_limit(config: Config, kind: str) -> float:
     """Return the maximum backup age in seconds, based on the schedule as in ``drkit status``."""
-    vault = config.vaults.get(backup_group(kind))
+    vault = config.vaults.get(find_kind(kind).traits.group)
     interval = recoverability.longest_interval(vault.schedule) if vault and vault.schedule else None
     return recoverability.max_age(interval, recoverability.UNSCHEDULED_SECONDS)
 
@@ -244,14 +243,14 @@ def summarize_backups(
         newest: the descriptor of the newest recovery point, if readable.
     """
     status = assess_recoverability(config, catalog, now, newest)
-    verified = [parse_timestamp(point.verified.at) for point in catalog.points if point.verified]
+    verified = [point.verified.at for point in catalog.points if point.verified]
     return BackupState(
         sources=tuple(
             SourceBackup(
                 source.source,
                 None if source.age is None else float(source.age),
                 _source_age_limit(config, source.kind),
-                parse_timestamp(source.verified_at) if source.verified_at else None,
+                source.verified_at,
             )
             for source in status.sources
             if not source.removed  # a removed source cannot be backed up again
@@ -260,6 +259,6 @@ def summarize_backups(
         verified=max(verified, default=None),
         escrow=len(config.escrow.recipients),
         places=tuple(sorted(vault_location(vault.url) for vault in config.vaults.values())),
-        volumes=tuple(f"{volume.get('namespace', '')}/{volume.get('claim', '')}" for volume in status.volumes),
+        volumes=tuple(f"{volume.namespace}/{volume.claim}" for volume in status.volumes),
         connections=tuple(connections),
     )

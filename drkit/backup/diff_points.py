@@ -4,11 +4,43 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from drkit.common.errors import NoSuchPoint
+from drkit.common.progress import Reporter
+from drkit.common.values import Value
 from drkit.sources.kinds import kind_of
 from drkit.steps.source_kind import PointDifference, diff_value
+from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.point import SourceCopies
+from drkit.vault.site import Site
 from drkit.vault.vault import Vault
+
+
+class PointDiff(Value):
+    """The changes between the points with two ids."""
+
+    old: str
+    new: str
+    changes: tuple[PointDifference, ...]
+
+
+def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff:
+    """Compare two points. Without ``old``, take the one before ``new``."""
+    catalog = site.read_catalog()
+    later = catalog.find(new)
+    older = catalog.points[catalog.points.index(later) + 1 :]
+    if not (old or older):
+        raise NoSuchPoint(f"there is no recovery point before {later.id}", "create another: drkit backup")
+    earlier = catalog.find(old) if old else older[0]
+    before, after = (open_descriptor(point, site.vaults, site.verifier) for point in (earlier, later))
+    in_details = diff_descriptors(earlier.with_best_copies(before), later.with_best_copies(after))
+    in_archives = diff_archives(
+        before.replace(sources=tuple(earlier.usable(before.sources))),
+        after.replace(sources=tuple(later.usable(after.sources))),
+        site.vaults,
+        reporter.warn,
+    )
+    return PointDiff(old=earlier.id, new=later.id, changes=in_details + in_archives)
 
 
 def diff_descriptors(old: Descriptor, new: Descriptor) -> tuple[PointDifference, ...]:

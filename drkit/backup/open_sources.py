@@ -15,10 +15,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Protocol
 
 from drkit.common import process
-from drkit.common.clock import Clock, format_timestamp
+from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.steps.source import Source, SourceStream
 from drkit.vault.vault import STALL_SECONDS
@@ -36,13 +37,13 @@ _POLL_MILLISECONDS = 200
 
 @dataclass(frozen=True, kw_only=True)
 class SmallSource:
-    """A source that was read completely and closed. Times are RFC 3339 in UTC."""
+    """A source that was read completely and closed."""
 
     source: Source
     content: bytes
     details: dict[str, Any]
-    started: str
-    ended: str
+    started: datetime
+    ended: datetime
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +55,7 @@ class LargeSource:
     """The bytes that were already read from ``stream``."""
     stream: SourceStream
     resources: ExitStack
-    started: str
+    started: datetime
     waiting_since: float
     """Monotonic time."""
 
@@ -127,14 +128,14 @@ class SourceOpener:
         """
         with ExitStack() as stack:
             stack.enter_context(self._source_locks[source.name])
-            started = format_timestamp(self._clock.now())
+            started = self._clock.now()
             stream = stack.enter_context(source.open())
             head = self._read_head(stream.fileno())
             large = len(head) > SMALL_SOURCE_BYTES
             self._prepare(source, large=large)
             if not large:
                 stream.finish()
-                details, ended = stream.details(), format_timestamp(self._clock.now())
+                details, ended = stream.details(), self._clock.now()
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
             return LargeSource(
                 source=source,

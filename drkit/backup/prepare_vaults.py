@@ -6,22 +6,24 @@ while the vault's lock is held therefore belongs to a crashed run.
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.clock import Clock, format_timestamp, parse_timestamp
+from drkit.common.clock import Clock
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository
 from drkit.common.progress import Reporter
-from drkit.vault.local_state import missing_repository_error
+from drkit.common.state_files import StateFile
+from drkit.common.values import Timestamp
+from drkit.vault.local_state import missing_repository_error, record_path
 from drkit.vault.points import archive_names, signing
+from drkit.vault.site import Site
 from drkit.vault.vault import Archive, Vault
 
 ABANDONED_AFTER = timedelta(days=7)
@@ -46,40 +48,25 @@ def remove_run_marker(vault: Vault, point: str) -> None:
     (_marker_directory(vault) / point).unlink(missing_ok=True)
 
 
-def _last_sealed_path(vault: Vault) -> Path:
-    """Return the state file with the time of each cluster's last point sealed by this machine."""
-    return state.state_dir() / "vaults" / f"{vault.identity}.json"
+def last_sealed_time(vault: Vault, cluster: str) -> StateFile[datetime | None]:
+    """Return the record of the date of the last point that this machine sealed in the vault."""
+    return StateFile(record_path(vault, cluster, "sealed"), Timestamp, default=None)
 
 
-def write_last_sealed(vault: Vault, cluster: str, created: datetime) -> None:
-    """Record the time of a point that this machine has sealed."""
-    path = _last_sealed_path(vault)
-    state.write_durably(path, json.dumps({**state.read_strings(path), cluster: format_timestamp(created)}))
+def last_source_names(vault: Vault, cluster: str) -> StateFile[list[str] | None]:
+    """Return the record of the databases that this machine last backed up to the vault."""
+    return StateFile(record_path(vault, cluster, "sources"), list[str], default=None)
 
 
-def read_last_sealed(vault: Vault, cluster: str) -> datetime | None:
-    """Return the time of the last point that this machine sealed in the vault, if any."""
-    recorded = state.read_strings(_last_sealed_path(vault)).get(cluster)
-    return parse_timestamp(recorded) if recorded else None
+def forget_vault(site: Site, name: str, confirm: Callable[[str], None], reporter: Reporter) -> None:
+    """Forget which repository and which recovery points were at a vault's address."""
+    vault = site.vault(name)
+    confirm(f"this machine will no longer notice that vault {name} was replaced or has lost recovery points")
+    with site.lock_vaults([name], "drkit vault forget", reporter):
+        remove_vault_records(vault.identity)
 
 
-def write_source_names(vault: Vault, cluster: str, sources: Iterable[str]) -> None:
-    """Record the source names for comparison with the next backup."""
-    by_cluster = {**state.read_strings(_source_names_path(vault)), cluster: json.dumps(sorted(sources))}
-    state.write_durably(_source_names_path(vault), json.dumps(by_cluster))
-
-
-def read_source_names(vault: Vault, cluster: str) -> list[str] | None:
-    """Return the recorded source names, or None if this machine never sealed a point in the vault."""
-    recorded = state.read_strings(_source_names_path(vault)).get(cluster)
-    return [str(name) for name in json.loads(recorded)] if recorded else None
-
-
-def _source_names_path(vault: Vault) -> Path:
-    return state.state_dir() / "vaults" / f"{vault.identity}.sources.json"
-
-
-def forget_vault(identity: str) -> None:
+def remove_vault_records(identity: str) -> None:
     """Delete the records of a deliberately removed vault, so that its address can be reused.
 
     Borg's replay check and encryption counter stay, in case the same repository returns.
@@ -179,7 +166,7 @@ def _prepare_vault(
 ) -> PreparedVault:
     cluster = archive_names.slug(config.cluster.name)
     crashed = crashed_runs(vault)
-    last_sealed = read_last_sealed(vault, cluster)
+    last_sealed = last_sealed_time(vault, cluster).read()
     if last_sealed is not None and not crashed and signing.existing_signer(config) is not None:
         # Nothing to clean up. Skip the listing: the first Borg call will detect a missing repository.
         return PreparedVault(vault, newest=last_sealed)

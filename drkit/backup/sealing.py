@@ -6,36 +6,39 @@ and counts of earlier points are in local state files. The vault is read only if
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import wait
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
-from drkit.common import process, state
-from drkit.common.clock import parse_timestamp
+from drkit.backup.shrinkage import detect_shrinkage, is_shrinkage_ignored, shrinkage_findings, unaccepted_losses
+from drkit.common import process
 from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, DrkitError
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
 from drkit.common.streams import MemoryStream
-from drkit.vault.points import archive_names, catalog, retention, selection, signing
+from drkit.sources.kinds import expected_sources, kind_of
+from drkit.steps.source_kind import Counts
+from drkit.vault.local_state import record_path
+from drkit.vault.points import archive_names, catalog, selection, signing
 from drkit.vault.points.descriptor import (
     DESCRIPTOR_FILE,
     Descriptor,
     Shrinkage,
     SourceEntry,
-    Summary,
     encode_descriptor,
     encode_summary,
 )
-from drkit.vault.points.missing_archives import read_recorded_archives, record_sealed_point
+from drkit.vault.points.missing_archives import record_sealed_point, recorded_archives
 from drkit.vault.points.point import Point
-from drkit.vault.points.retention import Counts, ShrinkageNotice
 from drkit.vault.points.signing import Signer
 from drkit.vault.vault import Archive, Vault, VaultListing
 
+_CountsByPoint = dict[str, dict[str, Counts]]
 _COMPARED_PERIOD = timedelta(days=31)
 _STALE_AFTER = timedelta(days=2)
 """If this machine made no backup for so long, another machine probably did."""
@@ -46,7 +49,7 @@ class PointReview:
     """The descriptor to seal, and all unaccepted shrinkage in its vaults, that of earlier points included."""
 
     descriptor: Descriptor
-    notices: tuple[ShrinkageNotice, ...] = ()
+    shrinkage: tuple[Finding, ...] = ()
 
 
 def review_point(
@@ -66,15 +69,13 @@ def review_point(
         losses += [*history.shrunk_sources(points), *history.removed_sources(points)]
         earlier += points
     return PointReview(
-        descriptor=replace(descriptor, shrinkage=tuple(losses), follows=_points_dated_later(descriptor, earlier)),
-        notices=retention.shrinkage_notices(
-            [*((descriptor.id, loss) for loss in losses), *retention.unaccepted_losses(earlier)]
-        ),
+        descriptor=descriptor.replace(shrinkage=tuple(losses), follows=_points_dated_later(descriptor, earlier)),
+        shrinkage=shrinkage_findings([*((descriptor.id, loss) for loss in losses), *unaccepted_losses(earlier)]),
     )
 
 
 def _points_dated_later(descriptor: Descriptor, earlier: Iterable[Point]) -> tuple[str, ...]:
-    now = parse_timestamp(max(descriptor.created, descriptor.finished))
+    now = max(descriptor.created, descriptor.finished)
     ids = {point_id for point in earlier for point_id in (point.id, *point.summary.follows)}
     return tuple(sorted(point_id for point_id in ids if (archive_names.point_time(point_id) or now) > now))
 
@@ -86,11 +87,11 @@ class _VaultHistory:
         self._config, self._new, self._vault, self._reporter = config, new, vault, reporter
         self._cluster = archive_names.slug(config.cluster.name)
         self._verifier = signing.load_verifier(config)
-        self._created = parse_timestamp(new.created)
+        self._created = new.created
         self._sources = [
             source
             for source in new.sources
-            if source.vault == vault.name and source.stored and self._is_watched(source.name, source.kind)
+            if source.vault == vault.name and source.stored and self._is_watched(source)
         ]
 
     def points(self) -> Sequence[Point]:
@@ -99,7 +100,7 @@ class _VaultHistory:
         recent = self._copies_by_source(point for point in points if abs(self._created - point.created) < _STALE_AFTER)
         is_current = recent and all(source.name in recent for source in self._sources)
         # The user may have accepted shrinkage on another machine.
-        if is_current and not retention.unaccepted_losses(points):
+        if is_current and not unaccepted_losses(points):
             return points
         try:
             listing = catalog.list_vault(self._cluster, self._vault)
@@ -113,9 +114,10 @@ class _VaultHistory:
 
     def shrunk_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield what the sources of the new point have lost, and record their counts for the next backup."""
-        file = state.state_dir() / "vaults" / f"{self._vault.identity}.{self._cluster}.counts.json"
-        recorded = state.read_strings(file)
-        counts = {point.id: json.loads(recorded[point.id]) for point in points if point.id in recorded}
+        path = record_path(self._vault, self._cluster, "counts")
+        file: StateFile[_CountsByPoint] = StateFile(path, _CountsByPoint, default={})
+        recorded = file.read()
+        counts = {point.id: recorded[point.id] for point in points if point.id in recorded}
         copies = self._copies_by_source(points)
         for source in self._sources:
             partial = [point.id for point, copy in copies[source.name] if not copy.ok]
@@ -127,35 +129,32 @@ class _VaultHistory:
                     counts[point.id] = self._read_counts(point)
                 if source.name in counts[point.id]:
                     earlier[point.id] = counts[point.id][source.name]
-            yield from retention.detect_shrinkage(source, earlier, self._config.shrinkage.ignore, partial=partial)
+            yield from detect_shrinkage(source, earlier, self._config.shrinkage.ignore, partial=partial)
         counts[self._new.id] = self._measure(self._new)
-        state.write_durably(file, json.dumps({point: json.dumps(sizes) for point, sizes in counts.items() if sizes}))
+        file.write({point: sizes for point, sizes in counts.items() if sizes})
 
     def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield the databases and volumes that the new point is the first to find removed."""
-        new, configured = self._new, selection.expected_sources(self._config)
-        with_new = [
-            Point(Summary(new.id, new.cluster, new.created, complete=new.complete, sources=new.sources, sha256=""), {}),
-            *points,
-        ]
+        new, configured = self._new, expected_sources(self._config)
+        with_new = [Point(new.summarize(), {}), *points]
         seen = {source.name for source in new.sources}
         for point in points:
             for source in point.copies_in(self._vault.name):
-                name, kind = source.name, source.kind
-                if name in seen or not self._is_watched(name, kind):
+                name = source.name
+                if name in seen or not self._is_watched(source):
                     continue
                 seen.add(name)
-                was_removed = selection.is_removed(name, kind, points, configured)
-                if not was_removed and selection.is_removed(name, kind, with_new, configured):
+                was_removed = selection.is_removed(source, points, configured)
+                if not was_removed and selection.is_removed(source, with_new, configured):
                     yield Shrinkage(source=name, vault=source.vault, last_good=point.id, description="no longer found")
 
-    def _is_watched(self, name: str, kind: str) -> bool:
-        return kind in retention.SHRINKAGE_KINDS and not retention.is_shrinkage_ignored(
-            name, self._config.shrinkage.ignore
+    def _is_watched(self, source: SourceEntry) -> bool:
+        return bool(kind_of(source).measure(source)) and not is_shrinkage_ignored(
+            source.name, self._config.shrinkage.ignore
         )
 
     def _recorded_points(self) -> Sequence[Point]:
-        listing = read_recorded_archives(self._vault, self._cluster).listing(self._vault.name)
+        listing = recorded_archives(self._vault, self._cluster).read().listing(self._vault.name)
         return catalog.build_catalog(self._cluster, [listing], self._verifier).points
 
     def _copies_by_source(self, points: Iterable[Point]) -> defaultdict[str, list[tuple[Point, SourceEntry]]]:
@@ -175,9 +174,9 @@ class _VaultHistory:
 
     def _measure(self, descriptor: Descriptor) -> dict[str, Counts]:
         return {
-            source.name: retention.measure_content(source)
+            source.name: counts
             for source in descriptor.sources
-            if source.vault == self._vault.name and source.stored and source.kind in retention.SHRINKAGE_KINDS
+            if source.vault == self._vault.name and source.stored and (counts := kind_of(source).measure(source))
         }
 
 
@@ -191,27 +190,19 @@ class Seal:
     comment: str
 
 
-def sign_descriptor(
-    cluster: str, descriptor: Descriptor, created: datetime, signer: Signer, part: str = archive_names.DESCRIPTOR
-) -> Seal:
-    """Sign a descriptor. The same descriptor and key always give the same result.
-
-    Args:
-        cluster: the cluster's slug.
-        part: the last part of the archive name; ``PART`` if another run seals the point.
-    """
+def sign_descriptor(descriptor: Descriptor, signer: Signer) -> Seal:
+    """Sign a descriptor and its summary."""
     full_text = encode_descriptor(descriptor, signer)
-    comment = encode_summary(descriptor, full_text, signer)
-    return Seal(archive_names.ArchiveName(cluster, descriptor.id, part), created, full_text, comment)
+    name = archive_names.ArchiveName(archive_names.slug(descriptor.cluster), descriptor.id, archive_names.DESCRIPTOR)
+    return Seal(name, descriptor.created, full_text, encode_summary(descriptor, full_text, signer))
 
 
 def store_seal(vault: Vault, seal: Seal) -> Archive:
     """Store a signed descriptor, record it locally and return its archive."""
     with MemoryStream(seal.full_text) as stream:
         stored = vault.store(str(seal.name), stream, file_name=DESCRIPTOR_FILE, comment=seal.comment)
-    prepare_vaults.write_last_sealed(vault, seal.name.cluster, seal.created)
-    if seal.name.part == archive_names.DESCRIPTOR:
-        catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)
+    prepare_vaults.last_sealed_time(vault, seal.name.cluster).write(seal.created)
+    catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)
     return stored.archive
 
 

@@ -18,13 +18,13 @@ import hashlib
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from datetime import datetime
 from threading import Lock
 from typing import Any
 
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.common import process
-from drkit.common.clock import Clock, format_timestamp
+from drkit.common.clock import Clock
 from drkit.common.errors import (
     DrkitError,
     NoRepository,
@@ -36,18 +36,18 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import Reporter, Task
 from drkit.common.text_format import first_lines, join_truncated
-from drkit.steps.source import Source
+from drkit.sources.kinds import kind_of
+from drkit.steps.source import Details, Source
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
-from drkit.vault.points.missing_archives import read_recorded_archives
+from drkit.vault.points.missing_archives import recorded_archives
 from drkit.vault.vault import StoredFiles, Vault
 
 RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)
 """Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
 """The small sources in memory are stored once they reach this size."""
-CLOCK_TOLERANCE_SECONDS = 120
 _MAX_SHOWN = 3
 _SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
@@ -95,7 +95,7 @@ class VaultWriter:
 
     def prepare_first(self) -> None:
         """Start preparing the first source's archive, assuming that it is large unless it was small last time."""
-        recorded = read_recorded_archives(self.vault, self._cluster).archives
+        recorded = recorded_archives(self.vault, self._cluster).read().archives
         names = [name for name in map(archive_names.parse_archive_name, recorded) if name]
         newest = max((name.point for name in names), default=None)
         parts = {name.part for name in names if name.point == newest}
@@ -118,24 +118,27 @@ class VaultWriter:
                     break
         for source in self._sources:
             if source.name not in self._entries and self.vault_error is not None:
-                self._entries[source.name] = self.report_failure(source, self.vault_error, "")
+                self._entries[source.name] = self.report_failure(source, self.vault_error)
         return [self._entries[source.name] for source in self._sources]
 
-    def report_failure(self, source: Source, error: DrkitError, started: str) -> SourceEntry:
+    def report_failure(self, source: Source, error: DrkitError, started: datetime | None = None) -> SourceEntry:
         """Warn the user of a failed source and return its descriptor entry."""
         self.transient = self.transient and error.transient
         if error is self.vault_error or not started:
             self.error_to_report = error
         elif not process.is_stopping():
             self._reporter.warn(f"{self._label(source)}: {error.message_with_hint}")
+        return self._new_entry(source, started, self._clock.now()).replace(status=FAILED, error=error.message)
+
+    def _new_entry(self, source: Source, started: datetime | None, ended: datetime) -> SourceEntry:
         return SourceEntry(
             name=source.name,
             kind=source.kind,
+            traits=kind_of(source).traits,
             vault=self.vault.name,
-            status=FAILED,
-            started=started,
-            ended=format_timestamp(self._clock.now()),
-            error=error.message,
+            status=OK,
+            started=started and started.replace(microsecond=0),
+            ended=ended.replace(microsecond=0),
         )
 
     def _label(self, source: Source) -> str:
@@ -162,7 +165,7 @@ class VaultWriter:
 
     def _back_up_with_retries(self, position: int) -> None:
         """Store a large source, keep a small one for later, or record the failure."""
-        source, started = self._sources[position], format_timestamp(self._clock.now())
+        source, started = self._sources[position], self._clock.now()
         try:
             for delay in RETRY_DELAYS:
                 try:
@@ -203,8 +206,7 @@ class VaultWriter:
             )
             self.archives.append(name)
             details = large.stream.details()
-        return replace(
-            self._describe(source, details, large.started, format_timestamp(self._clock.now())),
+        return self._describe(source, details, large.started, self._clock.now()).replace(
             archive=name,
             archive_id=stored.archive.archive_id,
             size=stored.size,
@@ -225,8 +227,9 @@ class VaultWriter:
             return
         shares = split_in_proportion(stored.added, [len(small.content) for small in sources])
         for (path, small), added in zip(by_path.items(), shares, strict=True):
-            self._entries[small.source.name] = replace(
-                self._describe(small.source, small.details, small.started, small.ended),
+            self._entries[small.source.name] = self._describe(
+                small.source, small.details, small.started, small.ended
+            ).replace(
                 archive=stored.archive.name,
                 archive_id=stored.archive.archive_id,
                 path=path,
@@ -251,29 +254,16 @@ class VaultWriter:
             task.update(sum(map(len, files.values())))
         return stored
 
-    def _describe(self, source: Source, details: dict[str, Any], started: str, ended: str) -> SourceEntry:
+    def _describe(self, source: Source, details: dict[str, Any], started: datetime, ended: datetime) -> SourceEntry:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
-        warnings = list(details.get("warnings", ()))
-        offset = details.get("clock_offset_seconds")
-        if isinstance(offset, int) and abs(offset) > CLOCK_TOLERANCE_SECONDS:
-            warnings.append(f"the clock of {source.name}'s server and this machine's differ by {abs(offset)} s")
-        for text in warnings:
+        entry = self._new_entry(source, started, ended).replace(file=source.file_name, details=details)
+        for text in kind_of(entry).warnings(entry):
             self.warnings.append(text)
             self._reporter.warn(text)
-        error = _describe_unreadable(details)
-        if error:
+        if error := _describe_unreadable(Details.of(entry).unreadable):
             self._reporter.warn(f"{self._label(source)}: {error}")
-        return SourceEntry(
-            name=source.name,
-            kind=source.kind,
-            vault=self.vault.name,
-            status=PARTIAL if error else OK,
-            file=source.file_name,
-            started=started,
-            ended=ended,
-            error=error,
-            details=details,
-        )
+            return entry.replace(status=PARTIAL, error=error)
+        return entry
 
 
 def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
@@ -283,9 +273,8 @@ def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
     return [*shares, total - sum(shares)]
 
 
-def _describe_unreadable(details: dict[str, Any]) -> str:
+def _describe_unreadable(unreadable: Mapping[str, str]) -> str:
     """Return the error message of a partial source, or an empty string for a complete one."""
-    unreadable: Mapping[str, str] = details.get("unreadable") or {}
     by_reason: dict[str, list[str]] = {}
     for name, reason in sorted(unreadable.items()):
         by_reason.setdefault(reason, []).append(name)

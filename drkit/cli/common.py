@@ -80,7 +80,7 @@ def read_cluster_status(site: Site) -> tuple[StatusAssessment, DrkitError | None
     from drkit.service.monitor.status_assessment import assess_status
     from drkit.service.monitor.status_facts import gather_facts
     from drkit.service.schedule import job_records
-    from drkit.sources.postgres.wal.wal_maintenance import read_continuous_status
+    from drkit.sources.kinds import read_continuous_status
     from drkit.vault.points import catalog
     from drkit.vault.points.archive_names import slug
     from drkit.vault.points.missing_archives import read_all_recorded_archives
@@ -263,6 +263,11 @@ def indent_lines(text: str, indent: int) -> str:
     """Indent each line of ``text`` and replace its control characters."""
     # libpq indents continuation lines with tabs.
     return "\n".join(" " * indent + printable(line.expandtabs(4)) for line in text.splitlines())
+
+
+def confirm_by_name(site: Site, confirmation: str) -> Callable[[str], None]:
+    """Return the callback with which a use case has the user confirm a consequence; see ``require_cluster_name``."""
+    return lambda text: require_cluster_name(site.config.cluster.name, confirmation=confirmation, consequence=text)
 
 
 def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -> None:

@@ -12,8 +12,9 @@ import psycopg
 import typer
 from psycopg.conninfo import make_conninfo
 
-from drkit.cli.backup import back_up
-from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
+from drkit.backup.backup_run import BackupRequest, backup
+from drkit.cli.backup import print_backup
+from drkit.cli.common import confirm_by_name, print_line, print_lines, print_notice, reporter, show_json
 from drkit.cli.verify import verify
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.sql.connection import Dsn, parse_dsn
@@ -30,7 +31,7 @@ from drkit.setup.discover import (
 )
 from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
 from drkit.vault.borg import require_creatable
-from drkit.vault.site import read_own_config
+from drkit.vault.site import open_site
 
 _DSN_VARIABLE = "DATABASE_URL"
 _NAME = re.compile(r"\w[\w.-]{0,62}")
@@ -190,7 +191,12 @@ def _finish(request: InitRequest, result: SetupResult) -> None:
     if keys in credentials or not credentials or not (discovery.database or discovery.machines):
         print_line("next: review the file, then run: drkit check")
     elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
-        back_up(read_own_config(request.to, claim_name=True)[0], suggest_verify=False)
+        site = open_site(request.to, claim_name=True)
+        with reporter() as progress:
+            report = backup(site, BackupRequest(), confirm_by_name(site, ""), progress)
+        print_backup(report, site.config.cluster.name)
+        if report.has_failures:
+            raise typer.Exit(3)
         verify(deep=True, config_file=request.to)
     else:
         print_line("next: drkit backup")

@@ -252,8 +252,10 @@ def delegate(
     signer = existing_signer(load_config(find_config(config_file)))
     if signer is None:
         raise WrongKey("cannot delegate: signing key not found", "the first drkit backup creates it")
+    from drkit.sources.kinds import database_kinds
+
     try:
-        write_durably(to, signer.delegate())
+        write_durably(to, signer.delegate(database_kinds()))
     except OSError as error:
         raise ConfigurationError(f"cannot write {to}: {error.strerror}", "name another file with --to") from error
     if as_json:

@@ -41,6 +41,7 @@ from drkit.restore.request import LATEST, RestoreRequest
 from drkit.restore.restore_report import RestoreReport
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
 from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes
+from drkit.sources.kinds import expected_sources_if_any
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore
@@ -59,7 +60,7 @@ from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.missing_archives import require_point
 from drkit.vault.points.point import SourceCopies
-from drkit.vault.points.selection import SelectedSource, expected_sources_if_any, require_configured_vaults
+from drkit.vault.points.selection import SelectedSource, require_configured_vaults
 from drkit.vault.site import Site
 from drkit.vault.vault import ConfiguredVaults
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -141,9 +140,9 @@ def archive(
     For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
     """
     from drkit.common.errors import ConfigurationError, SourceFailed
+    from drkit.sources.kinds import read_continuous_status
     from drkit.sources.postgres.wal.wal_archive import WalArchive
     from drkit.sources.postgres.wal.wal_archiver import archive_forever
-    from drkit.sources.postgres.wal.wal_maintenance import read_continuous_status
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
@@ -156,7 +155,7 @@ def archive(
     if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
         raise SourceFailed("\n".join(problems), "drkit check")
     if as_json:
-        show_json({"continuous": [asdict(status) for status in statuses]})
+        show_json({"continuous": statuses})
     else:
         print_table(["SOURCE", "LAG"], [[printable(status.source), f"{status.lag_seconds} s"] for status in statuses])
 

@@ -1,8 +1,7 @@
-"""Vault maintenance: ``drkit prune`` and ``drkit vault``."""
+"""Vault maintenance: ``drkit prune``, ``drkit accept-loss`` and ``drkit vault``."""
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -11,32 +10,34 @@ from drkit.cli.common import (
     ConfigOption,
     ConfirmOption,
     JsonOption,
+    confirm_by_name,
     exit_codes_help,
     handle_errors,
     print_line,
     print_table,
     reporter,
-    require_cluster_name,
     show_json,
 )
 from drkit.cli.completion import complete_vaults
+from drkit.common.clock import SystemClock
+from drkit.common.text_format import printable
 
 
-def add_prune_to(app: typer.Typer) -> None:
-    """Register ``drkit prune``."""
-    app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune)
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune_vaults)
+    app.command("accept-loss", epilog=exit_codes_help(3, 10, 11, 12, 13, 15))(accept_loss)
+    epilog = exit_codes_help(11)
+    group = typer.Typer(
+        help="Forget a vault that was deleted or recreated.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True
+    )
+    group.command("forget", epilog=epilog)(forget)
+    app.add_typer(group, name="vault")
 
 
 @handle_errors
-def prune(
+def prune_vaults(
     plan: Annotated[bool, typer.Option("--plan", help="Show what would be removed, and change nothing.")] = False,
-    accept_missing: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="POINT",
-            help="Accept that archives of this point are missing or changed.",
-        ),
-    ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -45,83 +46,62 @@ def prune(
     Also frees their space. If sealed archives are missing or changed, exits with 13 before changing anything, so that
     they can still be recovered from an append-only vault.
     """
-    from drkit.backup.prune import PruneRun
-    from drkit.common.clock import SystemClock
-    from drkit.steps.restore_journal import points_in_use
+    from drkit.backup.prune import prune
     from drkit.vault.site import open_site
 
-    site = open_site(config_file, pruning=True)
     with reporter() as progress:
-        pruner = PruneRun(site.config, site.vaults, site.verifier, SystemClock(), progress, points_in_use=points_in_use)
-        results = pruner.execute(apply=not plan, accepted_missing=accept_missing or ())
+        report = prune(open_site(config_file, pruning=True), SystemClock(), progress, plan=plan)
     if as_json:
-        show_json(
-            {
-                "plan": plan,
-                "vaults": {result.vault: {"kept": result.kept, "removed": result.removed} for result in results},
-            }
-        )
+        show_json(report)
         return
-    rows = [[result.vault, point, f"kept: {reason}"] for result in results for point, reason in result.kept.items()]
-    rows += [
-        [result.vault, point, "would be removed" if plan else "removed"]
-        for result in results
-        for point in result.removed
-    ]
-    print_table(["VAULT", "POINT", ""], sorted(rows, key=lambda row: (row[0], row[1]), reverse=True))
-
-
-def add_to(app: typer.Typer) -> None:
-    """Register ``drkit vault``."""
-    epilog = exit_codes_help(3, 10, 11, 12, 13)
-    group = typer.Typer(
-        help="Accept a vault that was restored or recreated.",
-        rich_markup_mode=None,
-        epilog=epilog,
-        no_args_is_help=True,
-    )
-    group.command("accept-rollback", epilog=epilog)(accept_rollback)
-    group.command("forget", epilog=exit_codes_help(11))(forget)
-    app.add_typer(group, name="vault")
+    rows = []
+    for vault, result in report.vaults.items():
+        rows += [[vault, point, f"kept: {reason}"] for point, reason in result.kept.items()]
+        rows += [[vault, point, "would be removed" if plan else "removed"] for point in result.removed]
+    print_table(["VAULT", "POINT", ""], sorted(rows, reverse=True))
 
 
 @handle_errors
-def accept_rollback(
-    names: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="VAULT",
-            autocompletion=complete_vaults,
-            help="Default: every vault that is older than this machine has seen it.",
-        ),
+def accept_loss(
+    losses: Annotated[
+        list[str] | None, typer.Argument(metavar="LOSS", help="The losses to accept. Default: only list them.")
     ] = None,
-    plan: Annotated[bool, typer.Option("--plan", help="Show the lost recovery points, and change nothing.")] = False,
+    plan: Annotated[bool, typer.Option("--plan", help="Show what would be accepted, and change nothing.")] = False,
+    confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Accept a vault that you restored from a snapshot.
+    """Accept that data shrank, or that a vault lost backups.
 
-    The recovery points created after the snapshot are given up. Run this once, on any machine with the signing key,
-    before the next backup. If you did not restore the vault yourself, first read: drkit runbook vault-rolled-back
+    shrinkage/POINT: retention may remove the last recovery point that still has the data.
+
+    missing/POINT, missing/wal: archives were deleted or changed, and pruning may continue. Run it where drkit prunes.
+
+    rollback/VAULT: you restored the vault from a snapshot, and give up later points. Run it once, with the signing key,
+    before the next backup. If you did not restore it yourself, first read: drkit runbook vault-rolled-back
+
+    shrinkage or rollback alone means all that this machine sees.
     """
-    from drkit.backup.accept_rollback import accept_vault_rollback, is_rolled_back
-    from drkit.common.clock import SystemClock
+    from drkit.backup.accept_loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
     from drkit.vault.site import open_site
 
-    site = open_site(config_file)
-    vaults = [site.vault(name) for name in names] if names else list(filter(is_rolled_back, site.vaults.values()))
+    names = losses or []
+    site = open_site(config_file, pruning=only_reads_vaults(names))
     with reporter() as progress:
-        outcomes = [accept_vault_rollback(site.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
+        if plan or not names:
+            report = list_losses(site, names, progress)
+        else:
+            report = accept_losses(site, names, confirm_by_name(site, confirm), progress)
     if as_json:
-        show_json({"plan": plan, "vaults": [asdict(outcome) for outcome in outcomes]})
+        show_json(report)
         return
-    for outcome in outcomes:
-        print_line(f"vault {outcome.vault}: rollback {'would be accepted' if plan else 'accepted'}")
-        print_line(f"  newest recovery point: {outcome.newest or 'none'}")
-        print_line(f"  lost, as far as this machine knows: {', '.join(outcome.lost) or 'none'}")
-    if not outcomes:
-        print_line("this machine sees no rollback; if you restored a vault, name it: drkit vault accept-rollback VAULT")
-    elif not plan:
+    for loss in report.losses:
+        print_line(printable(f"{'accepted: ' if report.accepted else ''}{loss.subject}: {loss.message}"))
+    if not report.losses:
+        print_line("nothing to accept; if you restored a vault, name it: drkit accept-loss rollback/VAULT")
+    elif not report.accepted:
+        print_line(f"next: if you know the cause: drkit accept-loss {report.losses[0].subject}")
+    elif any(loss.code == ROLLBACK for loss in report.losses):
         print_line("next: drkit verify, then drkit backup")
 
 
@@ -132,21 +112,17 @@ def forget(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Accept that you deleted or recreated a vault.
+    """Forget a vault that you deleted or recreated.
 
     This machine forgets which repository and which recovery points were at the vault's address. Nothing in the vault
     is changed. Run this on every machine that has used the vault.
     """
     from drkit.backup.prepare_vaults import forget_vault
-    from drkit.vault.local_state import acquire_vault_lock
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
-    vault = site.vault(name)
-    consequence = f"this machine will no longer notice that vault {name} was replaced or has lost recovery points"
-    require_cluster_name(site.config.cluster.name, confirmation=confirm, consequence=consequence)
-    with reporter() as progress, acquire_vault_lock(vault, "drkit vault forget", vault.repository.lock_wait, progress):
-        forget_vault(vault.identity)
+    with reporter() as progress:
+        forget_vault(site, name, confirm_by_name(site, confirm), progress)
     if as_json:
         show_json({"forgotten": name})
     else:

@@ -57,10 +57,10 @@ from drkit.drill.target_cluster import DrillCluster, find_stand_ins
 from drkit.drill.verdict import Verdict
 from drkit.providers.provider import TargetHealth
 from drkit.restore.attempt import running_restores
+from drkit.sources.kinds import backed_up_names
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.selection import backed_up_names
 from drkit.vault.points.signing import load_verifier
 
 Predictor = Callable[[KubeApi, Iterable[Node], Config, Drill], DrillPrediction]

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CLUSTER, DATABASES
+from drkit.common.progress import Reporter
 from drkit.sources.commands.kind import Commands
 from drkit.sources.k3s.kind import Datastore, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
+from drkit.steps.continuous_archive import ContinuousArchive, ContinuousStatus
 from drkit.steps.source import Details, Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import SourceKind
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.selection import ExpectedSources
+from drkit.vault.site import Site
 
 KINDS: dict[str, SourceKind[Any]] = {
     kind.name: kind
@@ -50,3 +57,43 @@ def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
 def discover_sources(call: DiscoveryCall) -> list[Source]:
     """Return the sources of all kinds; see ``SourceKind.discover``."""
     return [source for kind in KINDS.values() for source in kind.discover(call)]
+
+
+def database_kinds() -> list[str]:
+    """Return the names of the kinds that ``drkit backup databases`` covers."""
+    return [name for name, kind in KINDS.items() if kind.traits.group == DATABASES]
+
+
+def expected_sources(config: Config) -> ExpectedSources:
+    """Return the sources that the configuration defines."""
+    return ExpectedSources(
+        frozenset(name for kind in KINDS.values() for name in kind.configured_names(config)),
+        tuple(prefix for kind in KINDS.values() for prefix in kind.configured_servers(config)),
+    )
+
+
+def expected_sources_if_any(config: Config) -> ExpectedSources | None:
+    """Return the expected sources, or None if none are configured, as in a pod that only reads vaults."""
+    return expected_sources(config) if config.databases or config.cluster.is_configured else None
+
+
+def backed_up_names(config: Config) -> frozenset[str]:
+    """Return the names of the sources and database servers that the configuration has vaults for."""
+    expected = expected_sources_if_any(config)
+    if expected is None:
+        return frozenset()
+    servers = set(expected.servers) if config.vaults_for_group(DATABASES) else set()
+    return frozenset(
+        servers | {name for name in expected.names if "/" not in name and config.vaults_for_group(CLUSTER)}
+    )
+
+
+def continuous_archives(site: Site, reporter: Reporter) -> list[ContinuousArchive]:
+    """Return what the kinds archive between backups."""
+    return [archive for kind in KINDS.values() if (archive := kind.continuous_archive(site, reporter))]
+
+
+def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousStatus, ...]:
+    """Return the recovery periods and the lag of each continuously archived source, as of now."""
+    now = SystemClock().now()
+    return tuple(status for archive in continuous_archives(site, reporter) for status in archive.status(now))

@@ -12,10 +12,12 @@ from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
 from drkit.common.values import Value
+from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Details, Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.vault.points.archive_reader import ChecksumReader, discard, open_checked, stream_archive
-from drkit.vault.points.descriptor import Descriptor, SourceEntry, SourceTraits
+from drkit.vault.points.descriptor import Descriptor, SourceEntry, SourceTraits, UncoveredVolume
+from drkit.vault.site import Site
 from drkit.vault.vault import Vault
 
 D = TypeVar("D", bound=Details)
@@ -80,6 +82,22 @@ class SourceKind(Generic[D]):
         """
         return ()
 
+    def configured_names(self, config: Config) -> Iterable[str]:
+        """Return the sources that must have a backup, whatever discovery finds."""
+        return ()
+
+    def configured_servers(self, config: Config) -> Iterable[str]:
+        """Return the common prefix of the sources on each configured database server."""
+        return ()
+
+    def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> Sequence[UncoveredVolume]:
+        """Return the data that no source of any kind covers, or raise ``SourceFailed``."""
+        return ()
+
+    def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:
+        """Return what is archived between backups, if that is configured."""
+        return None
+
     def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
         """Stop the writes to its sources for ``backup --final``. They stay stopped if the block succeeds."""
         return nullcontext()
@@ -105,6 +123,10 @@ class SourceKind(Generic[D]):
         return ()
 
     # What the user sees
+
+    def warnings(self, entry: SourceEntry) -> Iterable[str]:
+        """Return the warnings about a new backup."""
+        return Details.of(entry).warnings
 
     def summarize(self, entry: SourceEntry) -> str:
         """Return a few words about the content, for the output of ``drkit backup``."""

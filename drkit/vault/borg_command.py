@@ -352,7 +352,7 @@ _RULES = (
     ),
     _Rule(
         errors.VaultRolledBack,
-        "was rolled back to an older state; if you restored it from a snapshot: drkit vault accept-rollback",
+        "was rolled back to an older state; if you restored it from a snapshot: drkit accept-loss rollback",
         "otherwise an attacker may be hiding newer backups: drkit runbook vault-rolled-back",
         frozenset({64}),
     ),

@@ -28,6 +28,11 @@ def repository_id_file(identity: str) -> Path:
     return state.state_dir() / "vaults" / f"{identity}.repository"
 
 
+def record_path(vault: Vault, cluster: str, subject: str) -> Path:
+    """Return the path of one of this machine's records about a cluster's backups in a vault."""
+    return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.{subject}.json"
+
+
 def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
     """Return the error for a repository that disappeared after this machine used it."""
     return NoRepository(

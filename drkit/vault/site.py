@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +11,10 @@ from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
 from drkit.common.config.setup_names import require_own_name
 from drkit.common.errors import UsageError
+from drkit.common.progress import Reporter
 from drkit.vault.borg import BorgVault, open_vaults
+from drkit.vault.local_state import acquire_vault_lock
+from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.points.signing import Verifier, load_verifier
@@ -34,6 +38,20 @@ class Site:
         if name not in self.vaults:
             raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
         return self.vaults[name]
+
+    @property
+    def slug(self) -> str:
+        """The cluster's name as it appears in the names of archives and state files."""
+        return archive_names.slug(self.config.cluster.name)
+
+    @contextmanager
+    def lock_vaults(self, names: Iterable[str], command: str, reporter: Reporter) -> Iterator[None]:
+        """Lock vaults against other writers on this machine, or raise ``VaultLocked``."""
+        with ExitStack() as stack:
+            for name in names:
+                wait = self.config.vaults[name].lock_wait
+                stack.enter_context(acquire_vault_lock(self.vaults[name], command, wait, reporter))
+            yield
 
     def read_catalog(self, *, from_vault: str = "") -> Catalog:
         """Read the catalog, and classify missing archives as pruned or lost.
@@ -59,7 +77,12 @@ def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tu
 
 
 def open_site(
-    config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None, uses_records: bool = False
+    config_file: Path | None,
+    *,
+    pruning: bool = False,
+    lock_wait: float | None = None,
+    uses_records: bool = False,
+    claim_name: bool = False,
 ) -> Site:
     """Load the configuration and the trusted keys, and open the vaults.
 
@@ -68,9 +91,10 @@ def open_site(
         pruning: whether to use each vault's ``prune_key``.
         lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
         uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
+        claim_name: whether to also become the owner of the name.
     """
     file = find_config(config_file)
-    config = read_own_config(file)[0] if uses_records else load_config(file)
+    config = read_own_config(file, claim_name=claim_name)[0] if uses_records or claim_name else load_config(file)
     if lock_wait is not None:
         capped = {
             name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})

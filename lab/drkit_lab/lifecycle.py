@@ -160,7 +160,7 @@ def _forget_vaults(lab_files: LabFiles) -> None:
     """Drop the local vault records, because the next lab's Storage Box may reuse the address."""
     with suppress(ConfigurationError):
         for vault in load_config(lab_files.config).vaults.values():
-            prepare_vaults.forget_vault(vault_identity(vault.url))
+            prepare_vaults.remove_vault_records(vault_identity(vault.url))
 
 
 def _find_existing_spec(engine: DockerClient, spec: LabSpec) -> LabSpec | None:

@@ -151,7 +151,16 @@ class ActionRunner:
 def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[ActionRunner]:
     """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
     digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
-    entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", path="manifests.tar", size=size, sha256=digest)
+    entry = SourceEntry(
+        name="manifests",
+        kind="manifests",
+        vault="cluster",
+        status=OK,
+        archive="one",
+        path="manifests.tar",
+        size=size,
+        sha256=digest,
+    )
     entry.details.update(exported.details)
     config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
     plan = RestorePlan("new", (), (), mode="manifests", request=RestoreRequest(**options))

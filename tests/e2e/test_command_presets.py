@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -81,7 +80,7 @@ def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
 
 def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
     counts = {**entry.details["counts"], "shop.lost": 1}
-    (reason,) = pod.restore(replace(entry, details={**entry.details, "counts": counts}))
+    (reason,) = pod.restore(entry.replace(details={**entry.details, "counts": counts}))
     assert "shop.lost has none of 1" in reason
     assert reason.endswith(REVERTED), reason
 

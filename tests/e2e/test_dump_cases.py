@@ -405,7 +405,7 @@ def test_single_table(old_server: CaseServer, tmp_path: Path, route: str) -> Non
     target = backup.target(old_server.access(route))
 
     def restore(table: str, where: str = "", **changes: Any) -> int:
-        database = replace(target, source=replace(target.source, **changes))
+        database = replace(target, source=target.source.replace(**changes))
         return restore_table(database, backup.origin, TableRequest(table=table, new_name="back", where=where))[1]
 
     for table in ('"Odd, (one"', "public.login", "account", "account_a", "typed"):
@@ -446,7 +446,7 @@ def test_datastore_dump_belongs_to_the_restoring_role(
 def test_single_table_is_not_committed_before_the_checksum_matches(old_server: CaseServer, tmp_path: Path) -> None:
     old_server.create(f"{INVOICES} create table later as select repeat('x', 100000) from generate_series(1, 50)")
     backup = back_up(old_server.access(), tmp_path)
-    damaged = replace(backup, entry=replace(backup.entry, sha256="00" * 32)).target(old_server.access())
+    damaged = replace(backup, entry=backup.entry.replace(sha256="00" * 32)).target(old_server.access())
     with pytest.raises(VerificationFailed, match="checksum"):
         restore_table(damaged, backup.origin, TableRequest(table="invoice", new_name="back"))
     assert old_server.sql("select to_regclass('back')") == [(None,)]

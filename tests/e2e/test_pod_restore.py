@@ -156,7 +156,7 @@ def test_preflight_refuses_an_unsuitable_server_or_dump_format(
     local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: dict[str, Any], message: str
 ) -> None:
     restore = prepare_restore(local_pod, small_database, absent_database())
-    restore.entry = replace(restore.entry, details={**restore.entry.details, **changed})
+    restore.entry = restore.entry.replace(details={**restore.entry.details, **changed})
     with pytest.raises(PreflightFailed, match=message):
         target_database.check_database(restore.target_database, must_be_empty=True)
 
@@ -170,7 +170,7 @@ def test_checksum_mismatch_leaves_no_data(
     in_place: bool,
 ) -> None:
     restore = prepare_restore(local_pod, small_database, database() if in_place else absent_database())
-    restore.entry = replace(restore.entry, sha256="00" * 32)
+    restore.entry = restore.entry.replace(sha256="00" * 32)
     load_and_verify.create_database(restore.target_database)
     with pytest.raises(VerificationFailed, match="does not match its checksum"):
         restore.load()
@@ -192,7 +192,7 @@ def test_error_includes_the_message_of_pg_restore(
     vault.create()
     with stream(b"no dump" * 300_000) as content:
         stored = vault.store(ARCHIVE, content, file_name="x")
-    restore.vault, restore.entry = vault, replace(restore.entry, size=stored.size, sha256=stored.sha256)
+    restore.vault, restore.entry = vault, restore.entry.replace(size=stored.size, sha256=stored.sha256)
     with pytest.raises(RestoreFailed, match=r"does not appear to be a valid (tar )?archive") as refused:
         restore.load()
     assert not refused.value.transient

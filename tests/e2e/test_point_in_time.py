@@ -47,8 +47,8 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
     scheduler = site.start("schedule", "run")
     spool = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop")
     try:
-        before = spool.status()
-        until(lambda: spool.status() != before, 120, 0.2)
+        before = spool.last_attempt.read()
+        until(lambda: spool.last_attempt.read() != before, 120, 0.2)
         good = shop.write("good")
         shop.write("bad")
         site.run("restore", "--to", "spare", "--at", good.isoformat())
@@ -194,9 +194,9 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
             times.append(shop.write(note, switch=note == "b"))
             until(running.store_batch)
     assert len(shop.records()) < before + 5
-    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], (), update_state=True).values())
+    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], update_state=True).values())
     later = times[-1] + timedelta(days=400)
-    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, (), update_state=True).items():
+    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, update_state=True).items():
         shop.archive.vaults[vault].delete(names)
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
@@ -215,7 +215,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
-        wal_maintenance.plan_pruning(shop.archive, now, (), update_state=True)
+        wal_maintenance.plan_pruning(shop.archive, now, update_state=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
     comments = {

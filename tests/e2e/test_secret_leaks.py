@@ -18,10 +18,7 @@ import pyrage
 import pytest
 from psycopg import sql
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
-from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.sources.k3s import file_archive
@@ -35,6 +32,7 @@ from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.leak_detector import LeakDetector, encoded_forms
 from tests.support.site import Site
+from tests.support.vault.engines import run_backup
 
 pytestmark = pytest.mark.slow
 
@@ -279,11 +277,7 @@ def _seal_server_files(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
     config = load_config(owner.site.config)
     source = ServerFiles(owner.secrets["k3s's token"])
-    assert (
-        BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[source]))
-        .complete
-    )
+    assert run_backup(config, open_vaults(config), [source]).complete
 
 
 def test_detector_finds_quoted_json_and_base64_secrets_at_any_offset() -> None:

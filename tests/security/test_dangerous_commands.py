@@ -11,9 +11,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
-from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.providers.provider import ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
@@ -24,6 +22,7 @@ from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider
 from tests.support.hetzner import old_cluster
 from tests.support.security.restores import project, website
+from tests.support.vault.engines import run_backup
 
 RESTORE = "20250301t040000z-abc123"
 EXPIRED = "2025-03-02T04:00:00Z"
@@ -52,9 +51,7 @@ class User:
     def back_up(self, *sources: FakeSource) -> None:
         """Seal a recovery point in a real vault."""
         config = load_config(self.file)
-        BackupRun(config, open_vaults(config), SystemClock(), old_cluster.RecordingReporter()).execute(
-            BackupRequest(sources=sources)
-        )
+        run_backup(config, open_vaults(config), sources)
 
     def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
         """Create the server of a restore, and a journal with these records."""

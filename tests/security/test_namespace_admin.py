@@ -13,30 +13,30 @@ from typing import Any, cast
 import pytest
 import yaml
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
-from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
-from drkit.common.progress import PlainReporter
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.cluster_checks import ApiPermission
 from drkit.setup.checks.runner import run_check
+from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_claims
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import descriptor, signing
 from drkit_lab.packages import ensure_kubernetes
+from tests.support.builders import NOON
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution, LocalPod
 from tests.support.schedule import cronjobs_tree
 from tests.support.site import Site
+from tests.support.vault.engines import run_backup
 from tests.unit.cluster import test_cnpg, test_volume_claims
 
 TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
@@ -106,18 +106,32 @@ def test_database_job_key_signs_databases_only(site: Site, small_database: str) 
 
     verifier = signing.load_verifier(load_config(site.config))
     stolen = signing.load_or_create_signer(load_config(site.path / "job.yaml"), may_create=False)
-    for name, kind in (("manifests", "manifests"), ("manifests", "database"), ("database/shop", "manifests")):
+    for name, kind, traits in (
+        ("manifests", "manifests", "database"),
+        ("manifests", "database", "database"),
+        ("database/shop", "manifests", "database"),
+        ("database/shop", "database", "manifests"),
+    ):
         forged = descriptor.Descriptor(
-            point, "shop", "", "", (descriptor.SourceEntry(name, kind, "databases", "ok"),), {}
+            id=point,
+            cluster="shop",
+            created=NOON,
+            finished=NOON,
+            sources=(
+                descriptor.SourceEntry(
+                    name=name, kind=kind, vault="databases", status="ok", traits=find_kind(traits).traits
+                ),
+            ),
+            versions={},
         )
         text = descriptor.encode_descriptor(forged, stolen)
         with pytest.raises(WrongKey, match="databases only"):
             descriptor.decode_summary(descriptor.encode_summary(forged, text, stolen), verifier)
-        empty_summary = descriptor.encode_summary(replace(forged, sources=()), text, stolen)
+        empty_summary = descriptor.encode_summary(forged.replace(sources=()), text, stolen)
         digest = descriptor.decode_summary(empty_summary, verifier).sha256
         with pytest.raises(WrongKey, match="databases only"):
             descriptor.decode_descriptor(text, verifier, digest)
-    record = descriptor.encode_verification(point, descriptor.Verification("", "restored"), stolen)
+    record = descriptor.encode_verification(point, descriptor.Verification(at=NOON, level="restored"), stolen)
     with pytest.raises(WrongKey, match="databases only"):
         descriptor.decode_verification(point, record, verifier)
 
@@ -128,16 +142,16 @@ def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
         signing.load_or_create_signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / name)), may_create=True)
         for name in ("owner", "attacker")
     )
-    (tmp_path / "job").write_text(attacker.delegate())
+    (tmp_path / "job").write_text(attacker.delegate(database_kinds()))
     forger = signing.load_or_create_signer(
         cronjobs_tree.config(signing_key=Secret(file=tmp_path / "job")), may_create=False
     )
     verifier = signing.Verifier(frozenset({owner.public}))
     with pytest.raises(WrongKey):
-        verifier.check(b"point", forger.public, forger.sign(b"point"), databases_only=True)
+        verifier.check(b"point", forger.public, forger.sign(b"point"), database_kinds={"database"})
     renamed = forger.public.replace(attacker.public, owner.public)
     with pytest.raises(VerificationFailed):
-        verifier.check(b"point", renamed, forger.sign(b"point"), databases_only=True)
+        verifier.check(b"point", renamed, forger.sign(b"point"), database_kinds={"database"})
 
 
 @pytest.mark.parametrize(
@@ -269,11 +283,7 @@ def test_hostile_pod_does_not_stop_other_backups(
     )
     config = load_config(site.config)
     sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
-    sealed = (
-        BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=sources))
-        .descriptor
-    )
+    sealed = run_backup(config, open_vaults(config), sources).descriptor
     assert {source.name for source in sealed.sources if source.ok} == {
         f"database/victim/db/{small_database}",
         "globals/victim/db",

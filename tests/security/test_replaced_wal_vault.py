@@ -23,12 +23,12 @@ def test_archiver_refuses_a_replaced_vault_and_continues_with_its_own(shop: Shop
     archive = WalArchive(config, open_vaults(config), shop.archive.reporter)
     with closing(WalArchiver(archive, shop.stream)) as archiver, archiver.spool.lock():
         until(archiver.store_batch)
-        chain = archiver.spool.status()["chain"]
+        chain = archiver.spool.last_attempt.read().chain
         original = vault.rename(vault.with_name("original"))
         shop.site.borg("init", "--encryption=repokey", str(vault))
         with pytest.raises(VerificationFailed, match="was replaced"):
             archiver.store_batch()
-        assert "was replaced" in archiver.spool.status()["error"]
+        assert "was replaced" in archiver.spool.last_attempt.read().error
         assert shop.site.borg("list", str(vault)).out == ""
 
     shutil.rmtree(vault)

@@ -158,7 +158,7 @@ def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small_databa
     point = site.run("backup", "--json").json()["id"]
     pruner.run("prune")
     site.borg("delete", "--glob-archives", f"*{point}*")
-    site.run("vault", "accept-rollback", "databases")
+    site.run("accept-loss", "rollback/databases", "--confirm", "shop")
     assert point in pruner.run("prune", expect=13).err
-    pruner.run("vault", "accept-rollback", "databases")
+    pruner.run("accept-loss", "rollback/databases", "--confirm", "shop")
     pruner.run("prune")

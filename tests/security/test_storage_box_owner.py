@@ -221,7 +221,7 @@ def test_unencrypted_substitute_receives_no_data(backups: TwoVaultBackups) -> No
     before = list(borg_segments.chunks(backups.repository))
     assert "was replaced" in backups.site.run("backup", expect=13).err
     backups.machine("blank").run("backup", expect=13)
-    backups.site.run("vault", "accept-rollback", "databases", expect=13)
+    backups.site.run("accept-loss", "rollback/databases", "--confirm", "shop", expect=13)
     assert list(borg_segments.chunks(backups.repository)) == before
 
 
@@ -231,7 +231,10 @@ def test_swapped_repository_is_detected(backups: TwoVaultBackups) -> None:
     backups.replace_repository(backups.site.path / "offsite")
     assert "another repository" in backups.site.run("verify", expect=13).err
     assert not verdicts(backups.machine("blank"), "latest", expect=13)[f"point {backups.newest['id']}"]
-    assert "another repository" in backups.site.run("vault", "accept-rollback", "databases", expect=13).err
+    assert (
+        "another repository"
+        in backups.site.run("accept-loss", "rollback/databases", "--confirm", "shop", expect=13).err
+    )
 
 
 def test_restore_warns_of_a_hidden_newest_point(backups: TwoVaultBackups) -> None:
@@ -259,11 +262,11 @@ def test_replay_is_refused_until_it_is_accepted(backups: TwoVaultBackups) -> Non
     copy_over(backups.site.path / "state", backups.site.path / "pod")
     backups.replace_repository(backups.snapshot)
     refused, planned, accepted, _ = backups.site.run_runbook(pages()["vault-rolled-back"])
-    assert "drkit vault accept-rollback" in refused.err
+    assert "drkit accept-loss rollback" in refused.err
     assert backups.newest["id"] in planned.out
     assert backups.newest["id"] in accepted.out
     backups.machine("pod").run("prune", "--plan")
-    assert backups.site.run("vault", "accept-rollback", "--json").json()["vaults"] == []
+    assert backups.site.run("accept-loss", "rollback", "--json").json()["losses"] == []
     backups.replace_repository(backups.snapshot)
     assert "was rolled back" in backups.site.run("prune", "--plan", expect=13).err
 
@@ -273,7 +276,7 @@ def test_rolled_back_vault_is_readable_if_the_acceptance_cannot_be_stored(backup
     backups.drop_offsite()
     backups.replace_repository(backups.snapshot)
     (backups.site.path / "signing.key").unlink()
-    assert "can restore" in backups.site.run("vault", "accept-rollback", expect=12).err
+    assert "can restore" in backups.site.run("accept-loss", "rollback", "--confirm", "shop", expect=12).err
     assert [point["id"] for point in backups.site.points()] == [backups.older["id"]]
 
 
@@ -283,7 +286,7 @@ def test_no_nonce_is_used_twice_after_a_rollback(backups: TwoVaultBackups) -> No
     reserved = int((backups.repository / "nonce").read_text(), 16)
     backups.replace_repository(backups.snapshot)
     before = set(borg_segments.chunks(backups.repository))
-    backups.machine("laptop").run("vault", "accept-rollback", "databases")
+    backups.machine("laptop").run("accept-loss", "rollback/databases", "--confirm", "shop")
     backups.machine("pod").run("backup")
     assert min(chunk.nonce for chunk in set(borg_segments.chunks(backups.repository)) - before) >= reserved
 
@@ -303,7 +306,7 @@ def test_every_command_refuses_a_changed_id(backups: TwoVaultBackups) -> None:
     backups.replace_repository(backups.snapshot)
     borg_segments.set_repository_id(backups.repository, "ab" * 32)
     before = borg_segments.read_files(backups.repository)
-    for command in ("backup", "points", "verify", "prune", "check", "restore --to spare", "vault accept-rollback"):
+    for command in ("backup", "points", "verify", "prune", "check", "restore --to spare", "accept-loss rollback"):
         refused = backups.site.run(*command.split(), expect=13)
         assert "another repository" in refused.out + refused.err
     backups.site.run("vault", "forget", "databases", "--confirm", "shop")

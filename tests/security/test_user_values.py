@@ -13,12 +13,14 @@ from typing import Any
 
 import pytest
 
+from drkit.backup.inspect_points import public_descriptor
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.object_diff import diff_objects
 from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.cluster.sql.sql_text import public_messages, public_statement
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
 from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.common.values import to_document
 from drkit.sources.commands.command_output import public_command_output
 from tests.support import builders
 from tests.support.http_sink import sink
@@ -208,7 +210,7 @@ def test_commands_and_their_output_are_shown_only_on_request(
         with pytest.raises(SourceFailed, match="No such file or directory") as failure:
             pod.back_up(commands={"backup": failing, "restore": ["cat"]})
         entry = pod.back_up(commands={"backup": ["echo", VALUE], "restore": failing})
-        shown = builders.descriptor(builders.NOON, [entry]).as_json()
+        shown = to_document(public_descriptor(builders.descriptor(builders.NOON, [entry])))
         assert VALUE not in f"{traceback.format_exception(failure.value)}{shown}{capsys.readouterr()}"
         monkeypatch.setenv(SHOW_VARIABLE, "1")
         (reason,) = pod.restore(entry)

@@ -10,6 +10,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import Secret
 from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
+from drkit.sources.kinds import database_kinds
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.selection import select_newest
 from tests.support.security.simulation import Simulation, rows
@@ -39,7 +40,7 @@ def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulati
     """A thief of the delegated key must not make a point of the cluster rank as older than it is."""
     newest = simulation.nights({"topology": {}}, 2)[-1]
     delegated = tmp_path / "delegated.key"
-    delegated.write_text(signing.load_or_create_signer(simulation.config, may_create=False).delegate())
+    delegated.write_text(signing.load_or_create_signer(simulation.config, may_create=False).delegate(database_kinds()))
     simulation.config = simulation.config.model_copy(update={"signing_key": Secret(file=delegated)})
     simulation.clock.advance(days=-30)
     assert newest in simulation.backup(DATA).descriptor.follows
@@ -52,9 +53,9 @@ def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simu
     (future,) = simulation.nights(DATA, 1)
     simulation.clock.advance(days=-3650)
     with pytest.raises(PreflightFailed, match="only complete backup of database/shop"):
-        simulation.pruner().drop(future)
+        simulation.drop(future)
     simulation.backup(DATA)
-    simulation.pruner().drop(future)
+    simulation.drop(future)
     simulation.nights(DATA, 3)
     assert future not in simulation.ids()
 

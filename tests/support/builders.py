@@ -8,7 +8,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from drkit.common.clock import format_timestamp
+from drkit.sources.kinds import find_kind
 from drkit.vault.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
 from drkit.vault.points.point import Point
 from drkit.vault.points.signing import Signer, Verifier
@@ -36,6 +36,7 @@ def source(name: str = "database/billing", **overrides: Any) -> SourceEntry:
     fields: dict[str, Any] = {
         "name": name,
         "kind": name.partition("/")[0],
+        "traits": find_kind(overrides.get("kind", name)).traits,
         "vault": "databases",
         "status": OK,
         "archive": f"archive of {name}",
@@ -49,7 +50,14 @@ def source(name: str = "database/billing", **overrides: Any) -> SourceEntry:
 
 def failed(name: str) -> SourceEntry:
     """Return a source whose backup failed."""
-    return SourceEntry(name, name.partition("/")[0], "databases", FAILED, error="the server went away")
+    return SourceEntry(
+        name=name,
+        kind=name.partition("/")[0],
+        vault="databases",
+        traits=find_kind(name).traits,
+        status=FAILED,
+        error="the server went away",
+    )
 
 
 def descriptor(
@@ -59,8 +67,8 @@ def descriptor(
     return Descriptor(
         id=point_id(created, tail),
         cluster=cluster,
-        created=format_timestamp(created),
-        finished=format_timestamp(created),
+        created=created,
+        finished=created,
         sources=tuple(sources) or (source(),),
         versions={"drkit": "0.1"},
     )
@@ -78,9 +86,14 @@ def point(
     """Return a recovery point; ``verified_indexes`` limits the verification to the sources at those indexes."""
     sealed = descriptor(created, sources, tail=tail)
     summary = Summary(
-        sealed.id, sealed.cluster, sealed.created, complete=sealed.complete, sources=sealed.sources, sha256="00" * 32
+        id=sealed.id,
+        cluster=sealed.cluster,
+        created=sealed.created,
+        complete=sealed.complete,
+        sources=sealed.sources,
+        sha256="00" * 32,
     )
-    verifications = () if verified is None else (Verification(format_timestamp(created), verified, verified_indexes),)
+    verifications = () if verified is None else (Verification(at=created, level=verified, sources=verified_indexes),)
     missing_archives = frozenset((entry.name, entry.vault) for entry in sealed.sources if entry.name in set(missing))
     vaults = {entry.vault: "bb" * 32 for entry in sealed.sources}
     return Point(summary, vaults, missing_archives, verifications=verifications)

@@ -137,7 +137,7 @@ class Site:
 
     def run_block(self, block: Block) -> CommandResult:
         """Run a command block and assert the exit status that the runbook documents."""
-        env = self.env()
+        env = {"CLUSTER": "shop", **self.env()}
         env["PATH"] = f"{Path(DRKIT).parent}:{env['PATH']}"
         completed = subprocess.run(
             ["sh", "-e", "-c", block.text],

@@ -60,8 +60,6 @@ class Config(Model):
     command_sources: list[CommandSourceConfig] = []
     """Dumps of other databases, such as MariaDB or SQLite, that are created in their pods."""
     server_files: ServerFilesConfig = ServerFilesConfig()
-    sealing: Literal["now", "later", "together"] = "now"
-    """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
     fingerprints: Literal["rows", "content"] = "rows"
     """What a restore compares for each table: the row count, or also a checksum of the content."""
     shrinkage: ShrinkageSettings = ShrinkageSettings()
@@ -169,8 +167,6 @@ class Config(Model):
     @model_validator(mode="after")
     def _validate_vault_references(self) -> Self:
         """Reject undefined vaults, and unused ones, which would look like a second copy."""
-        if self.sealing == "together":
-            return self  # the other pods' configurations assign the sources
         referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
         if self.wal_databases and WAL in referenced:
             raise ValueError(f"expected no source that goes to vault {WAL}: it holds the WAL of continuous archiving")

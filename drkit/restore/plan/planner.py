@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from functools import cache
 from typing import Any
@@ -17,6 +17,7 @@ from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, cho
 from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.k3s.cluster_topology import read_topology
 from drkit.sources.k3s.details import TOPOLOGY
+from drkit.sources.kinds import expected_sources_if_any
 from drkit.sources.objects import partial_manifests
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps.step_graph import RestorePlan
@@ -30,8 +31,6 @@ from drkit.vault.points.selection import (
     RecoverySet,
     SelectedSource,
     align_with_source,
-    backup_group,
-    expected_sources_if_any,
     require_configured_vaults,
     select_newest,
     select_point,
@@ -199,7 +198,7 @@ class RestorePlanner:
         ]
         needed = [*selection.chosen, *roles]
         require_configured_vaults(
-            [item for item in needed if backup_group(item.source.kind) == DATABASES], self.config.vaults
+            [item for item in needed if item.source.traits.group == DATABASES], self.config.vaults
         )
         database_names = [database.name for database in self.config.targets[target].databases]
         plan = database_plan.build_database_plan(target, database_names, selection, roles, self.now)
@@ -263,7 +262,7 @@ class RestorePlanner:
             if source.kind in {"volumes", "command"} and source.name not in by_name
         )
         placeholders = ({**_FAILED_VOLUME, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
-        return (*self._descriptor(objects).volumes, *placeholders)
+        return (*map(asdict, self._descriptor(objects).volumes), *placeholders)
 
     def resolve_sources(self, restore_plan: RestorePlan) -> list[SelectedSource]:
         """Return the sources of an existing plan, or raise ``NoSuchPoint`` if one is no longer available."""

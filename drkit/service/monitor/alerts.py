@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
+from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import EXIT_CODES
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
 from drkit.service.monitor.status_assessment import NOTE, VAULTS_BUSY, StatusAssessment
-from drkit.vault.points.retention import SHRINKAGE_KEY_PREFIX
 
 NotificationKind = Literal["failure", "recovery", "missed"]
 _MAX_LINES = 10
@@ -182,11 +182,11 @@ def sanitize_line(text: str) -> str:
 def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> tuple[list[Alert], list[str]]:
     """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
     alerts, resolved = _job_alerts(event)
-    alerts += [Alert(notice.key, "failure", notice.message, notice.hint) for notice in event.shrinkage]
+    alerts += [Alert(notice.subject, "failure", notice.message, notice.hint) for notice in event.shrinkage]
     if event.kind == BACKUP and event.exit_code == 0:
         # The job backup/GROUP has seen the vaults of its own group only.
         prefix = SHRINKAGE_KEY_PREFIX + event.job.partition("/")[2]
-        remaining = {notice.key for notice in event.shrinkage}
+        remaining = {notice.subject for notice in event.shrinkage}
         resolved += [key for key in reported if key.startswith(prefix) and key not in remaining]
     return alerts, resolved
 

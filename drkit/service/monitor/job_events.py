@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Protocol
 
+from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
-from drkit.vault.points.retention import ShrinkageNotice
 
 BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
     "backup",
@@ -91,7 +91,7 @@ class JobEvent(Value):
     failures: int = 0
     missed: int = 0
     last_success: Timestamp | None = None
-    shrinkage: tuple[ShrinkageNotice, ...] = ()
+    shrinkage: tuple[Finding, ...] = ()
 
     @property
     def needs_attention(self) -> bool:

@@ -20,6 +20,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from drkit import __version__
+from drkit.backup.recoverability import SourceStatus
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
 from drkit.common.config.job_sections import MetricsScope, validate_gateway_url
@@ -35,7 +36,6 @@ from drkit.service.monitor.status_assessment import (
 )
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, RESTORED
-from drkit.vault.points.recoverability import SourceStatus
 
 if TYPE_CHECKING:
     from drkit.service.monitor.status_facts import JobFacts, RestoreFacts
@@ -267,7 +267,9 @@ def _source_samples(source: SourceStatus, limit: float) -> Iterator[MetricSample
     # Use the time in the point's id. The age is rounded, so now minus age would differ between runs.
     created = archive_names.point_time(source.point or "")
     yield MetricSample("drkit_source_last_success_timestamp_seconds", created.timestamp() if created else 0, labels)
-    yield MetricSample("drkit_source_verified_timestamp_seconds", _parse_timestamp(source.verified_at) or 0, labels)
+    yield MetricSample(
+        "drkit_source_verified_timestamp_seconds", source.verified_at.timestamp() if source.verified_at else 0, labels
+    )
     if source.point is not None:
         yield MetricSample("drkit_source_size_bytes", source.size, labels)
         yield MetricSample("drkit_source_added_bytes", source.added, labels)

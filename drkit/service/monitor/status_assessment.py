@@ -9,15 +9,7 @@ from dataclasses import KW_ONLY, asdict, dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from drkit.common.clock import format_timestamp, parse_timestamp
-from drkit.common.config.sections import WAL
-from drkit.common.text_format import format_age
-from drkit.drill.verdict import EXCEEDED, INVALID, LOST
-from drkit.providers.hetzner.storage_box import FULL_HINT
-from drkit.sources.volumes.volume_claims import format_volume
-from drkit.vault.points import archive_names, retention
-from drkit.vault.points.descriptor import RESTORED
-from drkit.vault.points.recoverability import (
+from drkit.backup.recoverability import (
     DEEP_VERIFY_SECONDS,
     INCOMPLETE,
     LATE_SECONDS,
@@ -25,7 +17,15 @@ from drkit.vault.points.recoverability import (
     UNSEALED,
     max_age,
 )
-from drkit.vault.points.selection import backup_group
+from drkit.backup.shrinkage import shrinkage_findings
+from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.sections import WAL
+from drkit.common.text_format import format_age
+from drkit.common.values import to_document
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST
+from drkit.providers.hetzner.storage_box import FULL_HINT
+from drkit.vault.points import archive_names
+from drkit.vault.points.descriptor import RESTORED
 
 if TYPE_CHECKING:
     from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
@@ -96,7 +96,7 @@ class StatusAssessment:
 
     def as_json(self) -> dict[str, Any]:
         facts = self.facts
-        document = facts.status.as_json()
+        document = to_document(facts.status)
         for source in document["sources"]:
             source["age_limit"] = round(self.limits[source["source"]])
         return {
@@ -105,7 +105,7 @@ class StatusAssessment:
             "at": format_timestamp(facts.now),
             **document,
             "findings": [asdict(finding) for finding in self.findings],
-            "vaults": [asdict(vault) for vault in facts.vaults],
+            "vaults": [to_document(asdict(vault)) for vault in facts.vaults],
             "verified": None if self.verified is None else self.verified._asdict(),
             "verified_by_a_restore": None if self.deep is None else self.deep._asdict(),
             "drills": [
@@ -113,7 +113,7 @@ class StatusAssessment:
                 for drill in facts.drills
             ],
             "restores": [asdict(restore) for restore in facts.restores],
-            **({"continuous": [asdict(status) for status in facts.continuous]} if facts.continuous else {}),
+            **({"continuous": [to_document(status) for status in facts.continuous]} if facts.continuous else {}),
             "jobs": [asdict(job) for job in facts.jobs],
             "escrow": None if facts.escrow is None else asdict(facts.escrow),
         }
@@ -126,7 +126,7 @@ def assess_status(facts: StatusFacts) -> StatusAssessment:
     for source in facts.status.sources:
         durations[source.point] += source.seconds or 0.0  # a point is sealed after all its sources, in sequence
     age_limits = {
-        source.source: max_age(intervals.get(backup_group(source.kind)), UNSCHEDULED_SECONDS, durations[source.point])
+        source.source: max_age(intervals.get(source.group), UNSCHEDULED_SECONDS, durations[source.point])
         for source in facts.status.sources
     }
     verified = _last_verification([point for point in facts.points if point.level])
@@ -224,7 +224,7 @@ def _find_unknown_sources(facts: StatusFacts, age_limits: Mapping[str, float]) -
         source.source
         for source in facts.status.sources
         if (source.age is None or source.age > age_limits[source.source])
-        and (source.vault or backup_group(source.kind)) in unreachable
+        and (source.vault or source.group) in unreachable
     )
 
 
@@ -262,11 +262,11 @@ def _check_points(facts: StatusFacts) -> Iterator[StatusFinding]:
             # Leave point ids out of the key, so that a recurring problem keeps the same key.
             key = hashlib.sha256(archive_names.strip_point_ids(problem).encode()).hexdigest()[:_KEY_DIGEST_LENGTH]
             yield StatusFinding(f"problem/{key}", AT_RISK, problem, "drkit verify")
-    for notice in retention.shrinkage_notices(facts.shrinkage):
-        yield StatusFinding(notice.key, AT_RISK, notice.message, notice.hint)
+    for notice in shrinkage_findings(facts.shrinkage):
+        yield StatusFinding(notice.subject, AT_RISK, notice.message, notice.hint)
     for volume in facts.status.volumes:
-        name = f"{volume['namespace']}/{volume['claim']}"
-        text = f"the volume {format_volume(volume)} is not backed up"
+        name = f"{volume.namespace}/{volume.claim}"
+        text = f"the volume {volume} is not backed up"
         yield StatusFinding(f"volume/{name}", AT_RISK, text, "add the claim under volumes in drkit.yaml")
 
 
@@ -310,7 +310,7 @@ def _check_deep_verification(
             if source.verified_at is None:
                 text = f"no backup of {source.source} has been verified by a restore"
                 yield StatusFinding(f"deep-verification/{source.source}", AT_RISK, text, "drkit verify --deep")
-            elif (elapsed := _seconds_since(facts.now, source.verified_at)) > limit:
+            elif (elapsed := (facts.now - source.verified_at).total_seconds()) > limit:
                 text = (
                     f"the last deep verification of {source.source} was "
                     f"{format_age(elapsed)} ago (limit {format_age(limit)})"

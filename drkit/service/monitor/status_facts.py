@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from drkit.backup import verify_results
+from drkit.backup import read_log as verify_results
+from drkit.backup import recoverability
 from drkit.backup.escrow import export_bundle
 from drkit.backup.escrow.bundle import CONFIG
 from drkit.backup.escrow.collect_keys import collect_local_key_material
-from drkit.backup.verify_results import ReadCoverage
+from drkit.backup.known_problems import known_problems
+from drkit.backup.read_log import ReadCoverage
+from drkit.backup.recoverability import Recoverability, assess_recoverability
+from drkit.backup.shrinkage import unaccepted_losses
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import state
@@ -28,8 +32,8 @@ from drkit.drill import history
 from drkit.drill.verdict import Verdict
 from drkit.providers.hetzner import storage_box
 from drkit.providers.hetzner.storage_box import StorageBox
-from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
-from drkit.vault.points import archive_names, recoverability, retention
+from drkit.steps.continuous_archive import ContinuousStatus
+from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, Shrinkage, SourceEntry
 from drkit.vault.points.missing_archives import (
@@ -38,7 +42,6 @@ from drkit.vault.points.missing_archives import (
     explain_missing_archives,
     find_missing_archives,
 )
-from drkit.vault.points.recoverability import Recoverability, assess_recoverability
 from drkit.vault.points.signing import Verifier
 from drkit.vault.vault import Vault
 
@@ -257,21 +260,20 @@ def gather_facts(
                 format_timestamp(point.created),
                 complete=point.complete or point.partly_pruned,
                 level=point.verified.level if point.verified else "",
-                at=point.verified.at if point.verified else "",
+                at=format_timestamp(point.verified.at) if point.verified else "",
             )
             for point in catalog.points
         ),
         drills=tuple(history.newest_verdicts(config.cluster.name).values()),
         restores=read_latest_restores(state.state_dir() / "reports", config.cluster.name),
         jobs=tuple(jobs),
-        shrinkage=tuple(retention.unaccepted_losses(catalog.points)),
+        shrinkage=tuple(unaccepted_losses(catalog.points)),
         escrow=escrow,
         deep_verify_interval=recoverability.longest_interval(config.schedule.verify_deep.cron)
         if config.schedule.verify_deep
         else None,
         verification_failures={
-            key: f"{failure.text} (found {failure.at})"
-            for key, failure in verify_results.read_known_problems(config.cluster.name).items()
+            key: failure.message for key, failure in known_problems(config.cluster.name).read().items()
         },
     )
 

@@ -7,6 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from drkit.backup.recoverability import SourceStatus
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.html import html_document, html_figures, html_table
 from drkit.common.text_format import (
@@ -28,7 +29,6 @@ from drkit.service.monitor.status_assessment import (
     LastVerification,
     StatusAssessment,
 )
-from drkit.vault.points.recoverability import SourceStatus
 
 NEVER = "never"
 MAX_ROWS = 200
@@ -135,7 +135,7 @@ def _sources_table(assessment: StatusAssessment) -> StatusTable:
 
 def _format_source_verification(assessment: StatusAssessment, source: SourceStatus) -> str:
     """Name the method, because ``verify --deep`` loads only PostgreSQL's dumps into a server."""
-    ago = format_ago(assessment, source.verified_at)
+    ago = format_ago(assessment, format_timestamp(source.verified_at) if source.verified_at else None)
     if source.verified_at is None:
         return ago
     return f"{ago}, {'restored' if source.kind in _RESTORED_KINDS else 'read'}"
@@ -175,8 +175,8 @@ def _coverage_table(assessment: StatusAssessment) -> StatusTable:
             f"{coverage.read} of {coverage.archives} archives",
             f"{format_size(coverage.read_size)} of {format_size(coverage.size)}",
             format_age(coverage.period),
-            format_ago(assessment, coverage.last_read),
-            format_ago(assessment, coverage.oldest_read),
+            format_ago(assessment, format_timestamp(coverage.last_read) if coverage.last_read else None),
+            format_ago(assessment, format_timestamp(coverage.oldest_read) if coverage.oldest_read else None),
         )
         for vault in assessment.facts.vaults
         if (coverage := vault.coverage) and coverage.archives

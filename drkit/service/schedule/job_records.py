@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from drkit.backup import recoverability
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, Interrupted
+from drkit.common.findings import Finding
 from drkit.common.progress import Log, LogLevel, TextLog
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
@@ -25,8 +27,7 @@ from drkit.service.schedule.jobs import (
     find_job,
     next_due_time,
 )
-from drkit.vault.points import archive_names, recoverability
-from drkit.vault.points.retention import ShrinkageNotice
+from drkit.vault.points import archive_names
 
 TRANSIENT_EXIT_CODES = frozenset({10, 11})
 """An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""
@@ -61,7 +62,7 @@ class FinishedRun(StartedRun):
     summary: str
     transient: bool = False
     sealed: bool = False
-    shrinkage: tuple[ShrinkageNotice, ...] = ()
+    shrinkage: tuple[Finding, ...] = ()
 
     @property
     def exit_status(self) -> int:

@@ -9,12 +9,11 @@ from typing import Any
 
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common.errors import EXIT_CODES
-from drkit.common.findings import Severity
+from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import printable
 from drkit.drill.verdict import PASSED, outcome_label
 from drkit.service.monitor import job_events
 from drkit.vault.points.descriptor import OK
-from drkit.vault.points.retention import ShrinkageNotice
 
 MAX_SUMMARY_LENGTH = 400
 
@@ -49,10 +48,10 @@ def has_sealed_point(stdout: bytes) -> bool:
     return bool(document.get("id")) and "complete" in document
 
 
-def reported_shrinkage(stdout: bytes) -> tuple[ShrinkageNotice, ...]:
+def reported_shrinkage(stdout: bytes) -> tuple[Finding, ...]:
     """Return the unaccepted losses that a backup reported."""
     try:
-        return tuple(ShrinkageNotice(**notice) for notice in _parse_output(stdout).get("shrinkage", ()))
+        return tuple(Finding(**notice) for notice in _parse_output(stdout).get("shrinkage", ()))
     except TypeError:
         return ()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.sources.commands.details import CommandDetails
@@ -36,6 +37,9 @@ class Commands(SourceKind[CommandDetails]):
 
         api = call.require_api("command_sources: running commands in pods")
         return [CommandSource(entry, api) for entry in call.config.command_sources]
+
+    def configured_names(self, config: Config) -> Iterable[str]:
+        return [entry.source for entry in config.command_sources] if config.cluster.kubeconfig else []
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)

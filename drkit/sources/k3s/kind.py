@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.sources.k3s.details import TOPOLOGY, DatastoreDetails, ServerFilesDetails, TopologyDetails
 from drkit.sources.postgres.kind import Databases
@@ -38,6 +39,9 @@ class Datastore(SourceKind[DatastoreDetails]):
         label = archive_names.new_point_id(SystemClock().now())
         return [DatastoreSource(call.servers, label, tuple(config.postgresql.bin_dirs), vaults=config.cluster.vaults)]
 
+    def configured_names(self, config: Config) -> Iterable[str]:
+        return [self.name] if config.cluster.is_configured else []
+
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.k3s.datastore.datastore_source import fingerprint_datastore
 
@@ -46,6 +50,9 @@ class Datastore(SourceKind[DatastoreDetails]):
             return Databases().verify(call)
         with call.open() as reader:
             return call.compare(fingerprint_datastore(datastore, reader))
+
+    def warnings(self, entry: SourceEntry) -> Iterable[str]:
+        return Databases().warnings(entry)
 
     def summarize(self, entry: SourceEntry) -> str:
         return Databases().summarize(entry)
@@ -100,6 +107,9 @@ class Topology(SourceKind[TopologyDetails]):
         from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 
         return [TopologySource(call.api, call.nodes, project_reader(cluster), vaults=cluster.vaults)]
+
+    def configured_names(self, config: Config) -> Iterable[str]:
+        return [self.name] if config.cluster.is_configured else []
 
     def verify(self, call: VerifyCall) -> Iterator[Finding]:
         from drkit.sources.k3s.cluster_topology import count_stored_resources

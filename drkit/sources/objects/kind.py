@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.sources.objects.details import ExportDetails
 from drkit.steps.source import Source
@@ -34,6 +35,9 @@ class Manifests(SourceKind[ExportDetails]):
         from drkit.sources.objects.objects_source import ManifestsSource
 
         return [ManifestsSource(call.api, vaults=call.config.cluster.vaults)]
+
+    def configured_names(self, config: Config) -> Iterable[str]:
+        return [self.name] if config.cluster.kubeconfig else []
 
     def measure(self, entry: SourceEntry) -> Counts:
         kinds = self.details.of(entry).kinds

@@ -6,11 +6,11 @@ A kind may stay unreadable for weeks, and that must not make the other objects a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import TypeVar
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common import process
+from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import EarlierExport, ExportDetails
@@ -51,7 +51,7 @@ def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceE
         if kinds:
             supplements.append(EarlierExport(source=older, kinds=kinds))
         newer.append(details)
-    return replace(source, details=newer[0].replace(earlier=supplements).document())
+    return source.replace(details=newer[0].replace(earlier=supplements).document())
 
 
 def _has_failed(kind: Resource, export: ExportDetails) -> bool:
@@ -113,6 +113,7 @@ def _read_earlier(
     items: list[_Item] = []
     for supplement in ExportDetails.of(source).earlier:
         older, kinds = supplement.source, supplement.kinds
+        when = format_timestamp(older.ended) if older.ended else "an earlier day"
         try:
             with open_checked(vaults[older.vault], older) as reader:
                 supplied = read(reader, older, kinds)
@@ -121,10 +122,8 @@ def _read_earlier(
         except DrkitError as error:
             if error.transient or process.is_stopping():
                 raise
-            warn(
-                f"{', '.join(kinds)}: not restored, because the backup of {older.ended} is unreadable: {error.message}"
-            )
+            warn(f"{', '.join(kinds)}: not restored, because the backup of {when} is unreadable: {error.message}")
         else:
             items += supplied
-            warn(f"{', '.join(kinds)}: taken from the backup of {older.ended}, the newest that could read them")
+            warn(f"{', '.join(kinds)}: taken from the backup of {when}, the newest that could read them")
     return items

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
-from drkit.common.config.sections import CnpgDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
 from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
+from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import (
@@ -19,6 +22,9 @@ from drkit.steps.source_kind import (
     diff_value,
 )
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.site import Site
+
+_CLOCK_TOLERANCE_SECONDS = 120
 
 
 class Databases(SourceKind[DumpDetails]):
@@ -44,6 +50,21 @@ class Databases(SourceKind[DumpDetails]):
 
         return [*cnpg_sources(call.config, call.api), *external]
 
+    def configured_names(self, config: Config) -> Iterable[str]:
+        return [f"{self.name}/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)]
+
+    def configured_servers(self, config: Config) -> Iterator[str]:
+        for entry in config.databases:
+            yield f"{self.name}/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}"
+
+    def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:
+        if not site.config.wal_databases:
+            return None
+        from drkit.sources.postgres.wal.wal_archive import WalArchive
+        from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
+
+        return ContinuousWal(WalArchive(site.config, site.vaults, reporter))
+
     def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
         from drkit.sources.postgres import final_backup
 
@@ -62,6 +83,12 @@ class Databases(SourceKind[DumpDetails]):
         from drkit.sources.postgres.verify_dump import verify_database
 
         return verify_database(call)
+
+    def warnings(self, entry: SourceEntry) -> Iterator[str]:
+        dump = self.details.of(entry)
+        yield from dump.warnings
+        if (offset := abs(dump.clock_offset_seconds)) > _CLOCK_TOLERANCE_SECONDS:
+            yield f"the clock of {entry.name}'s server and this machine's differ by {offset} s"
 
     def summarize(self, entry: SourceEntry) -> str:
         rows = self.details.of(entry).row_counts

@@ -15,7 +15,7 @@ from drkit.steps.source_kind import (
     VerifyCall,
     diff_value,
 )
-from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
 
 
 class Volumes(SourceKind[VolumeDetails]):
@@ -33,6 +33,13 @@ class Volumes(SourceKind[VolumeDetails]):
 
         nodes = {node.name: node for node in call.nodes}
         return volume_sources(call.config.volumes, call.require_api("volumes: backing up volumes"), nodes.get)
+
+    def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> Sequence[UncoveredVolume]:
+        if call.api is None:
+            return ()
+        from drkit.sources.volumes.volume_source import list_uncovered_volumes
+
+        return list_uncovered_volumes(call.api, sources)
 
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)

@@ -25,6 +25,7 @@ from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.common import process
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
+from drkit.vault.points.descriptor import UncoveredVolume
 
 CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
@@ -131,19 +132,6 @@ def affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
 def node_names(nodes: Iterable[Object]) -> dict[str, str]:
     """Map hostname labels to node names. The two can differ with a cloud provider."""
     return {fields.labels(node).get(HOSTNAME_LABEL, ""): node["metadata"]["name"] for node in nodes}
-
-
-@dataclass(frozen=True, order=True)
-class UncoveredVolume:
-    """A volume that is not backed up. A rebuild recreates it empty."""
-
-    namespace: str
-    claim: str
-    size: str
-    """A Kubernetes quantity, such as ``10Gi``."""
-    storage_class: str
-    used_by: tuple[str, ...]
-    """The workloads that mount the volume, such as ``StatefulSet/name``."""
 
 
 def find_uncovered_volumes(
@@ -268,12 +256,6 @@ def _matches_template(claim: Claim, namespace: str, prefixes: tuple[str, ...]) -
     return claim[0] == namespace and any(
         claim[1].startswith(prefix) and claim[1].removeprefix(prefix).isdecimal() for prefix in prefixes
     )
-
-
-def format_volume(volume: Mapping[str, Any]) -> str:
-    """Format a volume entry of a descriptor for display."""
-    details = ", ".join(part for part in (volume["size"], volume["storage_class"], *volume["used_by"]) if part)
-    return f"{volume['namespace']}/{volume['claim']} ({details})"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,12 +16,12 @@ from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output
 from drkit.common.text_format import join_truncated
 from drkit.sources.commands.command_source import CommandSource
-from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes import volume_archive, volume_claims
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, UncoveredVolume, VolumeDirectory
+from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, VolumeDirectory
 from drkit.steps.source import Source, SourceStream
+from drkit.vault.points.descriptor import UncoveredVolume
 
 KIND = "volumes"
 _TIMEOUT_SECONDS = 300.0
@@ -151,27 +151,18 @@ def _source_name(entry: VolumeSelector) -> str:
     return f"{KIND}/{entry.claim or entry.namespace}"
 
 
-def find_uncovered_volumes(sources: Collection[Source]) -> tuple[list[UncoveredVolume], list[str]]:
-    """Return the volumes that no source backs up, and a warning if they could not be listed.
-
-    Both lists are empty if no source has access to the cluster's API.
-    """
-    kube = next((source.api for source in sources if isinstance(source, ManifestsSource)), None)
-    if kube is None:
-        return [], []
+def list_uncovered_volumes(kube: KubeApi, sources: Collection[Source]) -> list[UncoveredVolume]:
+    """Return the volumes that no source backs up, or raise ``SourceFailed``."""
     # A failed database source still covers its volumes. The failure is reported separately.
     owners = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
     covered = None if None in owners else {owner for owner in owners if owner is not None}
     backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
     backed_up.update(*(source.covered_claims() for source in sources if isinstance(source, CommandSource)))
-    try:
-        return volume_claims.find_uncovered_volumes(
-            list_items(kube, volume_claims.VOLUMES),
-            list_items(kube, volume_claims.CLAIMS),
-            list_items(kube, "/api/v1/pods"),
-            list_items(kube, "/apis/apps/v1/statefulsets"),
-            covered,
-            backed_up,
-        ), []
-    except SourceFailed as error:
-        return [], [f"cannot determine which volumes are not backed up: {error.message}"]
+    return volume_claims.find_uncovered_volumes(
+        list_items(kube, volume_claims.VOLUMES),
+        list_items(kube, volume_claims.CLAIMS),
+        list_items(kube, "/api/v1/pods"),
+        list_items(kube, "/apis/apps/v1/statefulsets"),
+        covered,
+        backed_up,
+    )

@@ -7,14 +7,13 @@ other machines need them to tell an accepted loss from an attack.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from datetime import datetime
 
-from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
+from drkit.common.values import Timestamp, Value, to_document
 from drkit.vault.points import archive_names
 from drkit.vault.points.point import Point
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
@@ -51,19 +50,18 @@ def points_with_accepted_shrinkage(cluster: str, comments: Mapping[str, str], ve
     return frozenset(accepted)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Rollback:
-    """Of all recovery points before ``at`` (RFC 3339), the vault only has those in ``remaining``."""
+class Rollback(Value):
+    """Of all recovery points before ``at``, the vault only has those in ``remaining``."""
 
     cluster: str
     vault: str
-    at: str
-    remaining: Sequence[str]
+    at: Timestamp
+    remaining: list[str]
 
     @property
     def archive(self) -> str:
         """A new name for the archive that holds the record."""
-        return f"{self.cluster}.{ROLLBACK_PREFIX}{archive_names.new_point_id(parse_timestamp(self.at))}"
+        return f"{self.cluster}.{ROLLBACK_PREFIX}{archive_names.new_point_id(self.at)}"
 
     def lost(self, point: str) -> bool:
         """Return whether the rollback removed the point with this id."""
@@ -81,7 +79,7 @@ class Rollback:
 
     def _happened_after(self, stamp: str) -> bool:
         time = archive_names.point_time(stamp)
-        return time is not None and time < parse_timestamp(self.at)
+        return time is not None and time < self.at
 
 
 def is_rollback_record(cluster: str, archive: str) -> bool:
@@ -91,7 +89,7 @@ def is_rollback_record(cluster: str, archive: str) -> bool:
 
 def encode_rollback(record: Rollback, signer: Signer) -> str:
     """Return the record as a signed archive comment."""
-    return encode_record("rollback", asdict(record), signer)
+    return encode_record("rollback", to_document(record), signer)
 
 
 def accepted_rollbacks(cluster: str, listing: VaultListing, verifier: Verifier) -> list[Rollback]:
@@ -111,6 +109,6 @@ def is_explained_by_rollback(records: Iterable[Rollback], archive: str) -> bool:
 
 def _decode_rollback(comment: str, verifier: Verifier) -> Rollback | None:
     try:
-        return Rollback(**decode_record("rollback", comment, verifier))
-    except (DrkitError, TypeError):
+        return Rollback.model_validate(decode_record("rollback", comment, verifier))
+    except (DrkitError, ValueError):
         return None

@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 DESCRIPTOR = "point"
-PART = "part"
-"""The partial descriptor of one of several parallel runs, deleted once the point is sealed."""
 SMALL_SOURCES = "small-sources-"
 VERIFIED = "verified-"
 ACCEPTED = "accepted-"
@@ -70,11 +68,6 @@ def slug(text: str) -> str:
 def new_point_id(created: datetime) -> str:
     """Return a unique point id that sorts by time."""
     return f"{created.strftime(_TIME)}-{secrets.token_hex(3)}"
-
-
-def shared_point_id(created: datetime, seed: str) -> str:
-    """Return a deterministic point id, so that parallel runs agree on it without communicating."""
-    return f"{created.strftime(_TIME)}-{hashlib.sha256(seed.encode()).hexdigest()[:6]}"
 
 
 def point_time(point: str) -> datetime | None:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from itertools import chain
 
 from drkit.common import process, state
 from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.state_files import StateFile
 from drkit.vault.points import accepted_losses, archive_names, descriptor_cache
 from drkit.vault.points.descriptor import (
     MAX_DESCRIPTOR_BYTES,
@@ -24,7 +25,6 @@ from drkit.vault.points.descriptor import (
     decode_verification,
 )
 from drkit.vault.points.point import Point, fallback_message
-from drkit.vault.points.selection import backup_group
 from drkit.vault.points.signing import Verifier
 from drkit.vault.vault import Archive, Vault, VaultListing
 
@@ -65,11 +65,9 @@ class Catalog:
 
     @property
     def newest_cluster_point(self) -> Point | None:
-        """The newest point with manifests, or else the newest. Namespaced pods cannot list volumes."""
-        with_manifests = (
-            point for point in self.points if any(source.kind == "manifests" for source in point.summary.sources)
-        )
-        return next(chain(with_manifests, self.points), None)
+        """The newest backup of the cluster, or else the newest point. Namespaced pods cannot list volumes."""
+        of_cluster = (point for point in self.points if point.has_group(CLUSTER))
+        return next(chain(of_cluster, self.points), None)
 
     def from_vault(self, vault: str) -> Catalog:
         """Return a catalog in which sources that are backed up to this vault can be read only from there."""
@@ -183,17 +181,15 @@ def _with_shrinkage(
 
 def _newest_first(points: Sequence[Point]) -> list[Point]:
     """Sort by date, except that a point ranks below every point that ``follows`` it."""
-    cluster_points = {
-        point.id for point in points if any(backup_group(source.kind) == CLUSTER for source in point.summary.sources)
-    }
-    followed_at: dict[str, str] = {}
-    for point in sorted(points, key=lambda point: point.summary.created):
+    cluster_points = {point.id for point in points if point.has_group(CLUSTER)}
+    followed_at: dict[str, datetime] = {}
+    for point in sorted(points, key=lambda point: point.created):
         for earlier in point.summary.follows:
             if not (point.summary.delegated and earlier in cluster_points):
-                followed_at.setdefault(earlier, point.summary.created)
+                followed_at.setdefault(earlier, point.created)
 
-    def rank(point: Point) -> tuple[str, bool, str]:
-        return followed_at.get(point.id, point.summary.created), point.id not in followed_at, point.id
+    def rank(point: Point) -> tuple[datetime, bool, str]:
+        return followed_at.get(point.id, point.created), point.id not in followed_at, point.id
 
     return sorted(points, key=rank, reverse=True)
 
@@ -294,13 +290,17 @@ def _has_comment(cluster: str, name: str) -> bool:
     return parts.part == archive_names.DESCRIPTOR or parts.part.startswith(archive_names.VERIFIED)
 
 
+def _comment_cache(vault: Vault) -> StateFile[dict[str, str]]:
+    return StateFile(state.cache_dir() / f"comments-{vault.identity}.json", dict[str, str], default={})
+
+
 def _cached_comments(vault: Vault, archive_ids: Mapping[str, str], present: AbstractSet[str]) -> dict[str, str]:
     """Return comments by archive name, and evict the cache entries of archives that are not ``present``.
 
     An archive id is a content hash, so entries never become stale. Signatures are still checked on every use.
     """
-    file = state.cache_dir() / f"comments-{vault.identity}.json"
-    cached = state.read_strings(file)
+    file = _comment_cache(vault)
+    cached = file.read()
     comments = {name: cached[archive_id] for name, archive_id in archive_ids.items() if archive_id in cached}
     uncached = archive_ids.keys() - comments.keys()
     if uncached:
@@ -316,7 +316,7 @@ def _cached_comments(vault: Vault, archive_ids: Mapping[str, str], present: Abst
     if uncached or len(cached) > len(archive_ids):
         for stale_id in cached.keys() - present:
             descriptor_cache.remove(stale_id)
-        state.write_durably(file, json.dumps({archive_ids[name]: comment for name, comment in comments.items()}))
+        file.write({archive_ids[name]: comment for name, comment in comments.items()})
     return comments
 
 
@@ -333,8 +333,8 @@ def _intact_comments(vault: Vault, archives: AbstractSet[str]) -> Mapping[str, s
 
 def cache_comment(vault: Vault, archive: Archive, comment: str) -> None:
     """Cache the comment of a newly stored archive, so that the next listing need not open it."""
-    file = state.cache_dir() / f"comments-{vault.identity}.json"
-    state.write_durably(file, json.dumps({**state.read_strings(file), archive.archive_id: comment}))
+    file = _comment_cache(vault)
+    file.write({**file.read(), archive.archive_id: comment})
 
 
 def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:

@@ -11,13 +11,13 @@ import base64
 import hashlib
 import json
 import zlib
-from dataclasses import KW_ONLY, asdict, dataclass, field, replace
-from typing import Any, NamedTuple
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
 
-from drkit.common.config.sections import CLUSTER
-from drkit.common.disclosure.descriptor_details import public_details
+from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import BackupFailed, VerificationFailed
-from drkit.common.values import Value
+from drkit.common.values import Timestamp, Value, to_document
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
 FORMAT = 1
@@ -43,9 +43,6 @@ RESTORED = "restored"
 """The verification levels: read and checksummed, or also restored and compared."""
 READ = "read"
 """A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
-
-_RENAMED_DETAILS = {"proof": "fingerprint", "lacking": "unreadable"}
-"""Keys of ``SourceEntry.details`` in older descriptors, with their current names."""
 
 
 class FileLocation(NamedTuple):
@@ -75,12 +72,11 @@ class SourceTraits(Value):
     """Other kinds whose failure means that the backup could not look for this kind."""
 
 
-@dataclass(frozen=True)
-class SourceEntry:
+class SourceEntry(Value):
     """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
 
-    ``size`` is the number of bytes read, and ``added`` the number that were new to the vault. Times are RFC 3339 in
-    UTC. A small source is the file ``path`` in a shared archive, and ``added`` is its share by size of that archive's.
+    ``size`` is the number of bytes read, and ``added`` the number that were new to the vault.
+    A small source is the file ``path`` in a shared archive, and ``added`` is its share by size of that archive's.
     """
 
     name: str
@@ -93,11 +89,13 @@ class SourceEntry:
     size: int = 0
     sha256: str = ""
     added: int = 0
-    started: str = ""
-    ended: str = ""
+    started: Timestamp | None = None
+    ended: Timestamp | None = None
     error: str = ""
-    details: dict[str, Any] = field(default_factory=dict)
+    details: dict[str, Any] = {}
+    """The document of the kind's ``Details``. A summary omits it."""
     path: str = ""
+    traits: SourceTraits = SourceTraits()
 
     @property
     def location(self) -> FileLocation:
@@ -114,9 +112,8 @@ class SourceEntry:
         return self.status in {OK, PARTIAL}
 
 
-@dataclass(frozen=True, kw_only=True)
-class Shrinkage:
-    """A source lost most of its content since the point ``last_good`` in one vault; see ``retention.py``."""
+class Shrinkage(Value):
+    """A source lost most of its content since the point ``last_good`` in one vault."""
 
     source: str
     vault: str
@@ -124,25 +121,50 @@ class Shrinkage:
     description: str = ""
 
 
-@dataclass(frozen=True)
-class Descriptor:
-    """The full description of a recovery point."""
+@dataclass(frozen=True, order=True)
+class UncoveredVolume:
+    """A volume that is not backed up. A rebuild recreates it empty."""
+
+    namespace: str
+    claim: str
+    size: str
+    """A Kubernetes quantity, such as ``10Gi``."""
+    storage_class: str
+    used_by: tuple[str, ...]
+    """The workloads that mount the volume, such as ``StatefulSet/name``."""
+
+    def __str__(self) -> str:
+        facts = ", ".join(filter(None, (self.size, self.storage_class, *self.used_by)))
+        return f"{self.namespace}/{self.claim} ({facts})"
+
+
+class PointContents(Value):
+    """What a backup has stored and noticed."""
 
     id: str
     cluster: str
-    created: str
-    finished: str
+    created: Timestamp
+    finished: Timestamp
     sources: tuple[SourceEntry, ...]
     versions: dict[str, Any]
     warnings: tuple[str, ...] = ()
-    volumes: tuple[dict[str, Any], ...] = ()
-    """Volumes whose data is in no source: ``namespace``, ``claim``, ``size``, ``storage_class``, ``used_by``."""
-    earlier: dict[str, dict[str, list[str]]] = field(default_factory=dict)
-    """The sealing machine's records of earlier points, by vault; see ``drkit.vault.points.missing_archives``."""
+    volumes: tuple[UncoveredVolume, ...] = ()
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
     format: int = FORMAT
+
+    def label(self, source: SourceEntry) -> str:
+        """Return a source's name for messages, including the vault if there are several copies."""
+        several = sum(other.name == source.name for other in self.sources) > 1
+        return f"{source.name} in vault {source.vault}" if several else source.name
+
+
+class Descriptor(PointContents):
+    """The full description of a recovery point, as it is signed."""
+
+    earlier: dict[str, dict[str, tuple[str, str]]] = {}
+    """The sealing machine's records of earlier points, by vault; see ``drkit.vault.points.missing_archives``."""
 
     @property
     def complete(self) -> bool:
@@ -154,26 +176,26 @@ class Descriptor:
         """The vaults with a failed or partial source."""
         return tuple(sorted({source.vault for source in self.sources if not source.ok}))
 
-    def label(self, source: SourceEntry) -> str:
-        """Return a source's name for messages, including the vault if there are several copies."""
-        several = sum(other.name == source.name for other in self.sources) > 1
-        return f"{source.name} in vault {source.vault}" if several else source.name
+    def summarize(self, sha256: str = "") -> Summary:
+        """Return the summary for a full text with this checksum."""
+        return Summary(
+            id=self.id,
+            cluster=self.cluster,
+            created=self.created,
+            complete=self.complete,
+            sources=tuple(source.replace(details={}) for source in self.sources),
+            sha256=sha256,
+            shrinkage=self.shrinkage,
+            follows=self.follows,
+        )
 
-    def as_json(self) -> dict[str, Any]:
-        """Return the document that may be shown. ``earlier`` is left out because only prune needs it."""
-        sources = [{**vars(source), "details": public_details(source.details)} for source in self.sources]
-        document = {name: value for name, value in asdict(replace(self, sources=())).items() if name != "earlier"}
-        return {**document, "sources": sources, "complete": self.complete}
 
-
-@dataclass(frozen=True)
-class Summary:
+class Summary(Value):
     """The subset of a descriptor that is available from a vault listing."""
 
     id: str
     cluster: str
-    created: str
-    _: KW_ONLY
+    created: Timestamp
     complete: bool
     sources: tuple[SourceEntry, ...]
     sha256: str
@@ -193,6 +215,9 @@ class Summary:
         return tuple(source for source in self.sources if source.stored)
 
 
+_Signed = TypeVar("_Signed", Descriptor, Summary)
+
+
 def canonical_json(value: Any) -> bytes:
     """Serialize a value deterministically for signing."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
@@ -200,7 +225,7 @@ def canonical_json(value: Any) -> bytes:
 
 def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
     """Return the signed full text."""
-    body = {**asdict(descriptor), "complete": descriptor.complete}
+    body = {**to_document(descriptor), "complete": descriptor.complete}
     document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical_json(body))}
     return (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
 
@@ -219,49 +244,35 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
         body, key, signature = document["descriptor"], document["key"], document["signature"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("a descriptor is malformed") from error
-    verifier.check(canonical_json(body), key, signature, databases_only=_has_only_databases(body))
-    return _parse_descriptor(body)
+    verifier.check(canonical_json(body), key, signature, database_kinds=_database_kinds(body))
+    return _parse(Descriptor, body)
 
 
-def _has_only_databases(document: Any) -> bool:
+def _database_kinds(document: Any) -> set[str] | None:
+    """Return the kinds of a document's sources, or None unless all are in the group ``databases``."""
+    with suppress(KeyError, TypeError, AttributeError):  # its signature is not checked yet
+        sources = document["sources"]
+        if all(
+            item["traits"]["group"] == DATABASES and item["name"].partition("/")[0] == item["kind"] for item in sources
+        ):
+            return {item["kind"] for item in sources}
+    return None
+
+
+def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
+    name = model.__name__.lower()
+    if document.get("format") != FORMAT:
+        raise VerificationFailed(f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}")
     try:
-        return all(
-            source["kind"] in {"database", "globals"} and source["name"].partition("/")[0] == source["kind"]
-            for source in document["sources"]
-        )
-    except (KeyError, TypeError, AttributeError):  # its signature is not checked yet
-        return False
+        return model.model_validate(document)
+    except ValueError as error:
+        raise VerificationFailed(f"a {name} is malformed") from error
 
 
-def _parse_descriptor(body: dict[str, Any]) -> Descriptor:
-    if body.get("format") != FORMAT:
-        raise VerificationFailed(f"a descriptor has format {body.get('format')!r}; this version reads {FORMAT}")
-    sources = tuple(_parse_source(entry) for entry in body["sources"])
-    fields = {name: body[name] for name in ("id", "cluster", "created", "finished", "versions")}
-    volumes = tuple(body.get("volumes", ()))  # absent from older descriptors, like "earlier"
-    warnings, earlier = tuple(body["warnings"]), body.get("earlier", {})
-    return Descriptor(
-        **fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_parse_review_fields(body)
-    )
+class Verification(Value):
+    """A record that sources of a point were verified, with the time and the level."""
 
-
-def _parse_source(entry: dict[str, Any]) -> SourceEntry:
-    details = {_RENAMED_DETAILS.get(key, key): value for key, value in dict(entry.get("details", {})).items()}
-    return SourceEntry(**{**entry, "details": details})
-
-
-def _parse_review_fields(body: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "shrinkage": tuple(Shrinkage(**loss) for loss in body.get("shrinkage", ())),
-        "follows": tuple(body.get("follows", ())),
-    }
-
-
-@dataclass(frozen=True)
-class Verification:
-    """A record that sources of a point were verified, with the time (RFC 3339, UTC) and the level."""
-
-    at: str
+    at: Timestamp
     level: str
     sources: tuple[int, ...] | None = None
     """Indexes into the summary's sources, or None for all complete ones. Names might not fit a comment."""
@@ -269,7 +280,7 @@ class Verification:
 
 def encode_verification(point: str, record: Verification, signer: Signer) -> str:
     """Return the record as a signed comment, so that write access to the vault cannot forge it."""
-    return encode_record("verified", {**asdict(record), "point": point}, signer)
+    return encode_record("verified", {**to_document(record), "point": point}, signer)
 
 
 def decode_verification(point: str, comment: str, verifier: Verifier) -> Verification:
@@ -283,9 +294,8 @@ def decode_verification(point: str, comment: str, verifier: Verifier) -> Verific
     try:
         if record["point"] != point:
             raise VerificationFailed(f"the verification record does not belong to {point}")
-        indexes = record.get("sources")
-        return Verification(record["at"], record["level"], None if indexes is None else tuple(indexes))
-    except (KeyError, TypeError) as error:
+        return Verification.model_validate(record)
+    except (KeyError, ValueError) as error:
         raise VerificationFailed("the verification record is malformed") from error
 
 
@@ -306,30 +316,10 @@ def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> 
 
 
 def _pack_summary(descriptor: Descriptor, full_text: bytes, signer: Signer, omitted: frozenset[str]) -> str:
-    body = canonical_json(
-        {
-            "format": FORMAT,
-            "id": descriptor.id,
-            "cluster": descriptor.cluster,
-            "created": descriptor.created,
-            "complete": descriptor.complete,
-            "key": signer.public,
-            "sha256": hashlib.sha256(full_text).hexdigest(),
-            "follows": descriptor.follows,
-            "shrinkage": [
-                {name: value for name, value in asdict(loss).items() if name not in omitted}
-                for loss in descriptor.shrinkage
-            ],
-            "sources": [
-                {
-                    name: value
-                    for name, value in asdict(source).items()
-                    if name not in {"details", *omitted} and value not in ("", 0)
-                }
-                for source in descriptor.sources
-            ],
-        }
-    )
+    summary = descriptor.summarize(hashlib.sha256(full_text).hexdigest())
+    in_each = {"__all__": set(omitted)}
+    document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
+    body = canonical_json({**document, "format": FORMAT, "key": signer.public})
     packed = base64.urlsafe_b64encode(zlib.compress(body, 9)).decode()
     return f"{_SUMMARY_MARKER}.{packed}.{signer.sign(body)}"
 
@@ -347,19 +337,8 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         key = document["key"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed(_MALFORMED) from error
-    verifier.check(body, key, signature, databases_only=_has_only_databases(document))
-    if document.get("format") != FORMAT:
-        raise VerificationFailed(f"a summary has format {document.get('format')!r}; this version reads {FORMAT}")
-    return Summary(
-        id=document["id"],
-        cluster=document["cluster"],
-        created=document["created"],
-        complete=document["complete"],
-        sources=tuple(SourceEntry(**entry) for entry in document["sources"]),
-        sha256=document["sha256"],
-        delegated=key not in verifier.keys,
-        **_parse_review_fields(document),
-    )
+    verifier.check(body, key, signature, database_kinds=_database_kinds(document))
+    return _parse(Summary, {**document, "delegated": key not in verifier.keys})
 
 
 def _unpack_summary(comment: str) -> tuple[bytes, str]:

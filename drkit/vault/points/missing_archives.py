@@ -11,15 +11,16 @@ Unless stated otherwise, ``cluster`` is the cluster's slug.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
-from pathlib import Path
 
-from drkit.common import state
+from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import NoSuchPoint, UsageError
+from drkit.common.state_files import StateFile
+from drkit.common.values import Value
+from drkit.vault.local_state import record_path
 from drkit.vault.points import accepted_losses, archive_names, retention
 from drkit.vault.points.catalog import Catalog, build_catalog
 from drkit.vault.points.point import Point
@@ -31,15 +32,14 @@ MISSING = "is missing"
 REPLACED = "was replaced"
 
 
-@dataclass(frozen=True)
-class RecordedArchives:
+class RecordedArchives(Value):
     """Archives of sealed points in one vault, as they were last seen."""
 
-    archives: Mapping[str, str] = field(default_factory=dict)
+    archives: Mapping[str, str] = {}
     """Archive ids by name."""
-    comments: Mapping[str, str] = field(default_factory=dict)
+    comments: Mapping[str, str] = {}
     """The signed comments of descriptors and verification records."""
-    accepted: Mapping[str, str] = field(default_factory=dict)
+    accepted: Mapping[str, str] = {}
     """The ids of missing or replaced archives that the user has acknowledged, by name."""
     removed: Sequence[str] = ()
     """The points that this machine has pruned. The current rules might keep them."""
@@ -65,15 +65,10 @@ def record_from_listing(
         for name in present
         if (parts := archive_names.parse_archive_name(name)) and parts.cluster == cluster
     }
-    # A partial descriptor is deleted once its point is sealed everywhere, and must not count as missing then.
-    archives = {
-        name: present[name]
-        for name, parts in parsed.items()
-        if parts.point in sealed and parts.part != archive_names.PART
-    }
+    archives = {name: present[name] for name, parts in parsed.items() if parts.point in sealed}
     archives |= {name: archive_id for name, archive_id in present.items() if archive_names.is_acceptance(cluster, name)}
     comments = {name: comment for name, comment in listing.comments.items() if name in archives}
-    return replace(previous or RecordedArchives(), archives=archives, comments=comments)
+    return (previous or RecordedArchives()).replace(archives=archives, comments=comments)
 
 
 def with_sealed_point(
@@ -85,7 +80,9 @@ def with_sealed_point(
     """
     # Recorded ids win, so that an archive that was replaced in the vault is still noticed.
     archives = {**{archive.name: archive.archive_id for archive in sealed.archives}, **recorded.archives}
-    combined = RecordedArchives(archives, {**sealed.comments, **recorded.comments}).listing(sealed.vault)
+    combined = RecordedArchives(archives=archives, comments={**sealed.comments, **recorded.comments}).listing(
+        sealed.vault
+    )
     points = build_catalog(cluster, [combined], verifier).points
     retained = retention.points_to_keep(points, rules, sealed.vault)
     expired = [
@@ -94,11 +91,11 @@ def with_sealed_point(
     return record_from_listing(cluster, combined, expired, recorded)
 
 
-def records_for_descriptor(vaults: Iterable[Vault], cluster: str) -> dict[str, dict[str, list[str]]]:
+def records_for_descriptor(vaults: Iterable[Vault], cluster: str) -> dict[str, dict[str, tuple[str, str]]]:
     """Return ``Descriptor.earlier``: the id and signed comment of recorded archives, by vault and name."""
-    records = {vault.name: read_recorded_archives(vault, cluster) for vault in vaults}
+    records = {vault.name: recorded_archives(vault, cluster).read() for vault in vaults}
     return {
-        name: {archive: [recorded.archives[archive], comment] for archive, comment in recorded.comments.items()}
+        name: {archive: (recorded.archives[archive], comment) for archive, comment in recorded.comments.items()}
         for name, recorded in records.items()
     }
 
@@ -112,38 +109,25 @@ def merge_reported_archives(
         for name, (archive_id, comment) in report.items():
             if archives.setdefault(name, archive_id) == archive_id:
                 comments.setdefault(name, comment)
-    return replace(recorded, archives=archives, comments=comments)
+    return recorded.replace(archives=archives, comments=comments)
 
 
-def read_recorded_archives(vault: Vault, cluster: str) -> RecordedArchives:
-    """Return this machine's record of a vault; an empty one if there is none."""
-    stored = state.read_strings(_record_path(vault, cluster))
-    names = {attribute.name for attribute in fields(RecordedArchives)}
-    return RecordedArchives(**{name: json.loads(value) for name, value in stored.items() if name in names})
+def recorded_archives(vault: Vault, cluster: str) -> StateFile[RecordedArchives]:
+    """Return this machine's record of a vault."""
+    return StateFile(record_path(vault, cluster, "archives"), RecordedArchives, default=RecordedArchives())
 
 
 def read_all_recorded_archives(vaults: Mapping[str, Vault], cluster: str) -> dict[str, RecordedArchives]:
     """Return the record of each vault. Here ``cluster`` is the configured name, not the slug."""
-    return {name: read_recorded_archives(vault, archive_names.slug(cluster)) for name, vault in vaults.items()}
-
-
-def write_recorded_archives(vault: Vault, cluster: str, recorded: RecordedArchives) -> None:
-    """Replace this machine's record of a vault."""
-    parts = {name: json.dumps(part) for name, part in vars(recorded).items()}
-    state.write_durably(_record_path(vault, cluster), json.dumps(parts))
+    return {name: recorded_archives(vault, archive_names.slug(cluster)).read() for name, vault in vaults.items()}
 
 
 def record_sealed_point(
     vault: Vault, cluster: str, sealed: VaultListing, rules: RetentionPolicy, verifier: Verifier
 ) -> None:
     """Add a newly sealed point to this machine's record of a vault."""
-    write_recorded_archives(
-        vault, cluster, with_sealed_point(cluster, read_recorded_archives(vault, cluster), sealed, rules, verifier)
-    )
-
-
-def _record_path(vault: Vault, cluster: str) -> Path:
-    return state.state_dir() / "vaults" / f"{vault.identity}.{cluster}.archives.json"
+    record = recorded_archives(vault, cluster)
+    record.write(with_sealed_point(cluster, record.read(), sealed, rules, verifier))
 
 
 @dataclass(frozen=True)
@@ -326,8 +310,8 @@ def missing_point_warnings(
         is_newer = any(used.get(source.name, oldest) < point.created for source in requested)
         if is_newer and (at is None or point.created <= at):
             yield (
-                f"recovery point {point.id} ({point.summary.created}) is recorded on this machine but was not found"
-                " in any vault, so the restored data may be older: drkit runbook archives-missing"
+                f"recovery point {point.id} ({format_timestamp(point.created)}) is recorded on this machine"
+                " but was not found in any vault, so the restored data may be older: drkit runbook archives-missing"
             )
 
 

@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import TypeVar
 
 from drkit.common import process
-from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
 from drkit.vault.points.descriptor import CHECKSUMS, RESTORED, Descriptor, Shrinkage, SourceEntry, Summary, Verification
 
@@ -46,7 +45,7 @@ class Point:
     @property
     def created(self) -> datetime:
         """The start of the backup, in UTC."""
-        return parse_timestamp(self.summary.created)
+        return self.summary.created
 
     @property
     def complete(self) -> bool:
@@ -114,8 +113,12 @@ class Point:
 
     @property
     def restorable_sources(self) -> tuple[SourceEntry, ...]:
-        """The complete sources, and a partial manifest export, which a restore completes from older ones."""
-        return tuple(source for source in self.stored_sources if source.ok or source.kind == "manifests")
+        """The complete sources, and the partial ones that a restore completes from older ones."""
+        return tuple(source for source in self.stored_sources if source.ok or source.traits.usable_if_partial)
+
+    def has_group(self, group: str) -> bool:
+        """Return whether the backup covered the group ``cluster`` or ``databases``, successfully or not."""
+        return any(source.traits.group == group for source in self.summary.sources)
 
     def copies_in(self, vault: str) -> tuple[SourceEntry, ...]:
         """Return the entries of the archives that exist in one vault."""
@@ -128,7 +131,7 @@ class Point:
         for level in (RESTORED, CHECKSUMS):
             times = self.verification_times(level)
             if times and complete <= times.keys():
-                return Verification(min(times.values()), level)
+                return Verification(at=min(times.values()), level=level)
         return None
 
     def verified_in(self, vault: str) -> bool:
@@ -150,12 +153,12 @@ class Point:
         updated = replace(self, verifications=(*self.verifications, record))
         return not any(updated.verified_in(vault) and not self.verified_in(vault) for vault in self.pruned_vaults)
 
-    def verification_times(self, level: str = CHECKSUMS) -> dict[str, str]:
-        """Return when each source was last verified at ``level`` or higher (RFC 3339, UTC), by name.
+    def verification_times(self, level: str = CHECKSUMS) -> dict[str, datetime]:
+        """Return when each source was last verified at ``level`` or higher, by name.
 
         Only complete archives that still exist count.
         """
-        times: dict[str, str] = {}
+        times: dict[str, datetime] = {}
         for record in self.verifications:
             if record.level in {level, RESTORED}:
                 for index, source in enumerate(self.summary.sources):
@@ -163,16 +166,16 @@ class Point:
                         times[source.name] = record.at
         return times
 
-    def make_verification(self, at: str, level: str, verified: Iterable[SourceEntry]) -> Verification:
+    def make_verification(self, at: datetime, level: str, verified: Iterable[SourceEntry]) -> Verification:
         """Return a verification record for these sources."""
         archives = {(source.name, source.vault) for source in verified}
         indexes = [index for index, entry in enumerate(self.summary.sources) if (entry.name, entry.vault) in archives]
         covers_all = archives == {(source.name, source.vault) for source in self.summary.complete_sources}
-        return Verification(at, level, None if covers_all else tuple(indexes))
+        return Verification(at=at, level=level, sources=None if covers_all else tuple(indexes))
 
-    def read_times(self, source: SourceEntry) -> list[str]:
+    def read_times(self, source: SourceEntry) -> list[datetime]:
         """Return when verifications of any level read this copy, an entry of the summary."""
-        index = self.summary.sources.index(source)
+        index = next(index for index, entry in enumerate(self.summary.sources) if entry is source)
         return [
             record.at
             for record in self.verifications
@@ -190,8 +193,8 @@ class Point:
     def with_best_copies(self, descriptor: Descriptor) -> Descriptor:
         """Return the descriptor reduced to the best entry of each source."""
         best = {(source.name, source.vault) for source in self.sources}
-        return replace(
-            descriptor, sources=tuple(entry for entry in descriptor.sources if (entry.name, entry.vault) in best)
+        return descriptor.replace(
+            sources=tuple(entry for entry in descriptor.sources if (entry.name, entry.vault) in best)
         )
 
     def _is_available(self, source: SourceEntry) -> bool:

@@ -6,27 +6,12 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from drkit.common.clock import format_timestamp, parse_timestamp
-from drkit.common.config.model import Config
-from drkit.common.config.sections import CLUSTER, DATABASES, CnpgDatabase, DsnDatabase
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.vault.points.descriptor import OK, SourceEntry
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import Point
 from drkit.vault.vault import unconfigured_vault_error
-
-KIND_ALIASES = {"databases": ("database", "globals"), "database": ("database", "globals")}
-"""The names that ``--only`` accepts in addition to source kinds."""
-
-
-DISCOVERED_KINDS = frozenset({"database", "globals"})
-"""The kinds of database sources, which can appear and disappear without a configuration change."""
-
-REMOVABLE_KINDS = DISCOVERED_KINDS | {"server-files", "volumes", "command"}
-
-
-def backup_group(kind: str) -> str:
-    """Return the group in which a kind of source is backed up: ``databases`` or ``cluster``."""
-    return DATABASES if kind in KIND_ALIASES[DATABASES] else CLUSTER
 
 
 @dataclass(frozen=True)
@@ -54,8 +39,8 @@ def matches_selector(source: SourceEntry, selector: str) -> bool:
         return True
     kind, slash, name = selector.partition("/")
     if not slash:
-        return source.kind in KIND_ALIASES.get(kind, (kind,))
-    if source.kind != ("database" if kind in KIND_ALIASES else kind):
+        return kind in {source.kind, *source.traits.selectors}
+    if kind not in {source.kind, f"{source.kind}s"}:
         return False
     path = source.name.partition("/")[2]
     return path == name or path.endswith(f"/{name}")
@@ -125,15 +110,15 @@ def _selection_warnings(
 
 def _captured_at(source: SourceEntry, point: Point) -> datetime:
     """Return when the data was captured: the start for a dump's snapshot, the end for other sources."""
-    recorded = source.started if source.kind == "database" else source.ended
-    return parse_timestamp(recorded) if recorded else point.created  # very large summaries omit the times
+    recorded = source.started if source.traits.snapshot_at_start else source.ended
+    return recorded or point.created  # very large summaries omit the times
 
 
 def _is_dropped(
     choice: SelectedSource, points: Sequence[Point], only: Sequence[str], expected: ExpectedSources
 ) -> bool:
     named = any("/" in selector and matches_selector(choice.source, selector) for selector in only)
-    return not named and is_removed(choice.source.name, choice.source.kind, points, expected)
+    return not named and is_removed(choice.source, points, expected)
 
 
 def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
@@ -166,7 +151,9 @@ def select_point(point: Point, *, only: Sequence[str] = (), accept_incomplete: b
         if not accept_incomplete:
             hint = "restore what it has with --accept-incomplete, or choose another: drkit points"
             if point.pruned_sources:
-                hint += f"; or use the newest backup of each source at that time: --at {point.summary.created}"
+                hint += (
+                    f"; or use the newest backup of each source at that time: --at {format_timestamp(point.created)}"
+                )
             raise PreflightFailed(text, hint)
         warnings = (text,)
     chosen = _apply_selectors((SelectedSource(source, point) for source in point.stored_sources), only, "in this point")
@@ -242,7 +229,7 @@ def compare_source_names(
 
     ``before`` is None for the first backup. Sources under a failed entry are not reported as removed.
     """
-    discovered = [entry for entry in entries if entry.kind in DISCOVERED_KINDS]
+    discovered = [entry for entry in entries if entry.traits.group == DATABASES]
     current = frozenset(entry.name for entry in discovered if entry.ok)
     failed = [entry.name for entry in discovered if not entry.ok]
     if not discovered:
@@ -274,65 +261,34 @@ class ExpectedSources:
     names: frozenset[str] = frozenset()
     servers: tuple[str, ...] = ()
 
-    def server(self, name: str) -> str:
+    def server(self, source: SourceEntry) -> str:
         """Return the prefix of the entry that a source belongs to, or an empty string."""
-        if name.partition("/")[0] not in DISCOVERED_KINDS:
+        if source.traits.group != DATABASES:
             return ""
-        return max((prefix for prefix in self.servers if belongs_to(name, prefix)), key=len, default="")
+        return max((prefix for prefix in self.servers if belongs_to(source.name, prefix)), key=len, default="")
 
 
-def expected_sources_if_any(config: Config) -> ExpectedSources | None:
-    """Return the expected sources, or None if none are configured, as in a pod that only reads vaults."""
-    cluster = config.cluster
-    return expected_sources(config) if config.databases or cluster.kubeconfig or cluster.servers else None
-
-
-def backed_up_names(config: Config) -> frozenset[str]:
-    """Return the names of the sources and database servers that the configuration has vaults for."""
-    expected = expected_sources_if_any(config)
-    if expected is None:
-        return frozenset()
-    servers = set(expected.servers) if config.vaults_for_group(DATABASES) else set()
-    return frozenset(
-        servers | {name for name in expected.names if "/" not in name and config.vaults_for_group(CLUSTER)}
-    )
-
-
-def expected_sources(config: Config) -> ExpectedSources:
-    """Return the sources that the configuration defines."""
-    names = {f"database/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)}
-    if config.cluster.kubeconfig is not None or config.cluster.servers:
-        names |= {"datastore", "topology"}
-    if config.cluster.kubeconfig is not None:
-        names |= {"manifests", *(entry.source for entry in config.command_sources)}
-    servers = (
-        f"database/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}" for entry in config.databases
-    )
-    return ExpectedSources(frozenset(names), tuple(servers))
-
-
-def is_removed(name: str, kind: str, points: Sequence[Point], expected: ExpectedSources) -> bool:
+def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedSources) -> bool:
     """Return whether the latest discovery that covered this source succeeded without finding it.
 
     Pods in different namespaces create separate points, so only points that include the source's server count.
     """
-    if kind not in REMOVABLE_KINDS or name in expected.names:
+    if not source.traits.removable or source.name in expected.names:
         return False
-    server = expected.server(name)
-    related_kinds = DISCOVERED_KINDS if server else {kind}
-    # An unreachable server is recorded as one failed database source, which also stands for its roles.
-    discovery_kinds = {kind, "manifests"} | ({"database"} if kind in DISCOVERED_KINDS else set())
+    server = expected.server(source)
+
+    def shows_discovery(other: SourceEntry) -> bool:
+        if server:
+            return other.traits.group == DATABASES and belongs_to(other.name, server)
+        return other.kind in {source.kind, *source.traits.listed_with}
+
+    def may_be_source(other: SourceEntry) -> bool:
+        has_failed = not other.ok and other.kind in {source.kind, *source.traits.listed_through}
+        return other.name == source.name or (has_failed and belongs_to(source.name, other.name))
+
     for point in points:
         if point.recovered and not server:
             continue  # it covers one configured server and says nothing about others
-        sources = point.summary.sources
-        # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
-        is_cluster_backup = kind in {"volumes", "command"} and any(source.kind == "topology" for source in sources)
-        if is_cluster_backup or any(
-            source.kind in related_kinds and belongs_to(source.name, server) for source in sources
-        ):
-            # A failed manifests source means that the API was down, so discovery proves nothing.
-            failed = [source.name for source in sources if source.status != OK and source.kind in discovery_kinds]
-            unknown = any(parent == "manifests" or belongs_to(name, parent) for parent in failed)
-            return not unknown and all(source.name != name for source in sources)
+        if any(map(shows_discovery, point.summary.sources)):
+            return not any(map(may_be_source, point.summary.sources))
     return False

@@ -1,14 +1,14 @@
 """Ed25519 signatures: signing of descriptors and records, and verification against trusted public keys.
 
 The signing key can certify a delegated key, which is valid only for recovery points of databases. The public form of a
-delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need no new trusted key.
+delegated key is ``ISSUER KEY KINDS CERTIFICATE``, so verifiers need no new trusted key.
 """
 
 from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -44,13 +44,13 @@ class Signer:
         """Return the signature in URL-safe base64, which contains no dots or braces."""
         return base64.urlsafe_b64encode(self._key.sign(message)).decode()
 
-    def delegate(self) -> str:
-        """Return a new private key, in its file format, that can sign only recovery points of databases."""
+    def delegate(self, kinds: Iterable[str]) -> str:
+        """Return a new private key, in its file format, that can sign only backups of these kinds of source."""
         if self.public != self.issuer:
             raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
         key = Ed25519PrivateKey.generate()
-        public = _encode_public_key(key.public_key())
-        return f"{_DELEGATION}{self.public} {public} {self.sign(_CERTIFICATE_PREFIX + public.encode())}\n{_pem(key)}"
+        grant = f"{_encode_public_key(key.public_key())} {','.join(kinds)}"
+        return f"{_DELEGATION}{self.public} {grant} {self.sign(_CERTIFICATE_PREFIX + grant.encode())}\n{_pem(key)}"
 
 
 @dataclass(frozen=True)
@@ -59,19 +59,19 @@ class Verifier:
 
     keys: frozenset[str]
 
-    def check(self, message: bytes, key: object, signature: object, *, databases_only: bool = False) -> None:
+    def check(self, message: bytes, key: object, signature: object, *, database_kinds: set[str] | None = None) -> None:
         """Verify that ``key`` is trusted and has signed ``message``.
 
-        A delegated key is accepted if a trusted key certified it and ``databases_only`` is true.
+        A delegated key is accepted only for a backup of databases, and if it is certified for all ``database_kinds``.
 
         Raises:
             WrongKey: the key is not trusted.
             VerificationFailed: the signature is invalid.
         """
-        if isinstance(key, str) and key.isascii() and key.count(" ") == 2:  # noqa: PLR2004 - the three parts below
-            issuer, key, certificate = key.split(" ")
-            self.check(_CERTIFICATE_PREFIX + key.encode(), issuer, certificate)
-            if not databases_only:
+        if isinstance(key, str) and key.isascii() and key.count(" ") == 3:  # noqa: PLR2004 - the four parts below
+            issuer, key, kinds, certificate = key.split(" ")
+            self.check(_CERTIFICATE_PREFIX + f"{key} {kinds}".encode(), issuer, certificate)
+            if database_kinds is None or not database_kinds <= set(kinds.split(",")):
                 raise WrongKey(
                     f"signed with {key}, which may sign backups of databases only",
                     "give other jobs the main signing key; if none of your jobs signed this, the key was stolen",

@@ -16,12 +16,10 @@ from drkit.audit import audit_report
 from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
-from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.steps.source import Source
@@ -31,6 +29,7 @@ from tests.support.audit.reference_cluster import reference
 from tests.support.certificates import Authority
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.vault.engines import run_backup
 
 FAMILY = {"k3s-certificate-expiring", "etcd-certificate-expiring", "authority-expiring", "ingress-certificate-expiring"}
 
@@ -96,8 +95,9 @@ def tls_directory(tmp_path: Path) -> Path:
 
 def back_up_and_audit(site: ClusterSite, *extra_sources: Source) -> tuple[AuditSnapshot, AuditResult]:
     """Back up the cluster and audit the recovery point without access to the cluster."""
-    run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
-    sealed = run.execute(BackupRequest(sources=[ManifestsSource(connect(site.api.access)), *extra_sources])).descriptor
+    sealed = run_backup(
+        site.config, {"cluster": site.vault}, [ManifestsSource(connect(site.api.access)), *extra_sources]
+    ).descriptor
     site.api.resources.clear()
     snapshot = snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
     return snapshot, run_audit(snapshot, "docfast", sealed.id)
@@ -149,12 +149,11 @@ def test_server_without_files_is_reported_and_others_are_audited(site: ClusterSi
 def test_tampered_archive_fails_the_audit(
     site: ClusterSite, tls_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
     sources: list[Source] = [
         ManifestsSource(connect(site.api.access)),
         ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)),
     ]
-    sealed = run.execute(BackupRequest(sources=sources)).descriptor
+    sealed = run_backup(site.config, {"cluster": site.vault}, sources).descriptor
     changed_path = next(source.path for source in sealed.sources if source.kind == "server-files")
     opened = site.vault.open
 

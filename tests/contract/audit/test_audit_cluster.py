@@ -15,18 +15,17 @@ from drkit.audit.drill_prediction import predict_drill
 from drkit.audit.evaluate import run_audit
 from drkit.audit.from_live_cluster import collect_objects, with_secret_services
 from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint
-from drkit.common.progress import PlainReporter
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.vault.points.signing import load_verifier
 from tests.support.audit.reference_cluster import reference
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.vault.engines import run_backup
 
 CLUSTER_WIDE = {"nodes", "persistentvolumes", "namespaces"}
 
@@ -70,8 +69,9 @@ def test_recovery_point_is_audited_like_its_cluster(site: ClusterSite) -> None:
 
 def test_point_without_manifests_is_refused_and_skipped_by_latest(site: ClusterSite) -> None:
     complete = site.backup()
-    run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
-    sealed = run.execute(BackupRequest(sources=[TopologySource(connect(site.api.access), (), None)])).descriptor
+    sealed = run_backup(
+        site.config, {"cluster": site.vault}, [TopologySource(connect(site.api.access), (), None)]
+    ).descriptor
     with pytest.raises(NoSuchPoint, match="no manifests"):
         snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
     assert site.points().find("latest").id == sealed.id

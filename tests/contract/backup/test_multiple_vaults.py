@@ -13,11 +13,8 @@ from typing import Any, NoReturn, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup import verify_results
-from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.known_problems import known_problems
 from drkit.backup.open_sources import SMALL_SOURCE_BYTES
-from drkit.backup.prune import PruneRun
-from drkit.backup.verify_run import VerifyRun
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
@@ -30,7 +27,6 @@ from drkit.common.errors import (
     VaultUnreachable,
     VerificationFailed,
 )
-from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.vault.points import catalog
 from drkit.vault.points.archive_names import DESCRIPTOR
@@ -39,6 +35,7 @@ from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
+from tests.support.vault.engines import run_backup, run_prune, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 
@@ -182,11 +179,7 @@ def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults, si
     """Each copy gets the details of its own read, and the vaults do not deadlock."""
     vaults["offsite"] = SlowVault("offsite")
     sources = [Source(f"topology/{number}", size=size) for number in range(8)]
-    sealed = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=sources))
-        .descriptor
-    )
+    sealed = run_backup(vaults.config, vaults, sources).descriptor
     assert [item.max_open for item in sources] == [1] * 8
     assert [item.reads for item in sources] == [2] * 8
     for source in sources:
@@ -211,11 +204,7 @@ def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
                 yield stream
 
     recovered_at = time.monotonic() + 2
-    assert (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[Crashed("topology/a")]))
-        .complete
-    )
+    assert run_backup(vaults.config, vaults, [Crashed("topology/a")]).complete
 
 
 def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
@@ -223,16 +212,14 @@ def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
     clock, second = Clock(), Source("topology/b", vaults=("cluster",), size=LARGE)
     vaults["cluster"] = HourLongVault("cluster", clock, second)
     first = Source("topology/a", vaults=("cluster",), size=LARGE)
-    outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute(BackupRequest(sources=[first, second]))
+    outcome = run_backup(vaults.config, vaults, [first, second], clock)
     assert outcome.complete
     assert (first.reads, second.reads, second.open_now) == (1, 2, 0)
     assert [entry.details["revision"] for entry in outcome.descriptor.sources] == [1, 2]
 
 
 def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) -> None:
-    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        BackupRequest(sources=[Source("topology/a", failures=1), Source("topology/b")])
-    )
+    outcome = run_backup(vaults.config, vaults, [Source("topology/a", failures=1), Source("topology/b")])
     assert outcome.complete
     (failed_vault,) = outcome.incomplete_in
     (point,) = vaults.points().points
@@ -245,12 +232,9 @@ def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) ->
 
 
 def test_unreachable_vault_is_skipped_by_backup_and_restore(vaults: Vaults) -> None:
-    run = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-    assert run.execute(BackupRequest(sources=[Source("topology/a")])).complete
+    assert run_backup(vaults.config, vaults, [Source("topology/a")]).complete
     vaults["cluster"] = UnreachableVault("cluster")
-    outcome = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        BackupRequest(sources=[Source("topology/a")])
-    )
+    outcome = run_backup(vaults.config, vaults, [Source("topology/a")])
     assert (outcome.complete, outcome.incomplete_in, dict(outcome.unsealed)) == (True, ("cluster",), {})
     listed = vaults.points()
     assert [point.complete for point in listed.points] == [True, True]
@@ -260,20 +244,15 @@ def test_unreachable_vault_is_skipped_by_backup_and_restore(vaults: Vaults) -> N
 def test_missing_repository_stops_pruning_in_all_vaults(vaults: Vaults) -> None:
     """The other vaults may hold the only remaining copies."""
     for _ in range(3):
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-            BackupRequest(sources=[Source("topology/a")])
-        )
+        run_backup(vaults.config, vaults, [Source("topology/a")])
     vaults["cluster"] = MemoryVault("cluster")
-    pruning = PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
     with pytest.raises(NoRepository):
-        pruning.execute(apply=True)
+        run_prune(vaults.config, vaults)
     assert len(vaults.points().points) == 3
 
 
 def test_point_is_incomplete_if_the_only_vault_of_a_source_is_lost(vaults: Vaults) -> None:
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        BackupRequest(sources=[Source("topology/a"), Source("topology/b", vaults=("cluster",))])
-    )
+    run_backup(vaults.config, vaults, [Source("topology/a"), Source("topology/b", vaults=("cluster",))])
     vaults["cluster"] = MemoryVault("cluster")
     with pytest.raises(NoRepository):
         vaults["cluster"].archives()
@@ -293,21 +272,13 @@ def _keep_one(vaults: Vaults) -> None:
 def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults) -> None:
     _keep_one(vaults)
     sources = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
-    first = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=sources))
-        .descriptor
-    )
-    newer = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=sources[1:]))
-        .descriptor
-    )
-    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
+    first = run_backup(vaults.config, vaults, sources).descriptor
+    newer = run_backup(vaults.config, vaults, sources[1:]).descriptor
+    run_prune(vaults.config, vaults)
     [old] = [point for point in vaults.points().points if point.id == first.id]
     assert (set(old.vaults), old.missing_sources) == ({"cluster"}, ("topology/b",))
     assert _verify_problems(vaults) == []
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources))
+    run_backup(vaults.config, vaults, sources)
     vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
     assert any("topology/b in vault offsite is missing" in problem for problem in _verify_problems(vaults))
 
@@ -316,35 +287,29 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
     vaults: Vaults, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _keep_one(vaults)
-    sources = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
-    first = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=sources))
-        .descriptor
-    )
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources[1:]))
-    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
+    sources = [Source(f"notes/{name}", vaults=(name,), kind="notes") for name in BOTH]
+    first = run_backup(vaults.config, vaults, sources).descriptor
+    run_backup(vaults.config, vaults, sources[1:])
+    run_prune(vaults.config, vaults)
     setup = Site(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
     monkeypatch.setattr("drkit.vault.site.open_site", lambda _, **__: setup)
 
     def verified(*options: str) -> int:
         return CliRunner().invoke(app, ["verify", first.id, *options]).exit_code
 
-    assert vaults.points().find(first.id).missing_sources == ("globals/offsite",)
-    assert setup.read_catalog().find(first.id).pruned_sources == ("globals/offsite",)
+    assert vaults.points().find(first.id).missing_sources == ("notes/offsite",)
+    assert setup.read_catalog().find(first.id).pruned_sources == ("notes/offsite",)
     assert (verified(), verified("--deep")) == (0, 0)
     vaults["cluster"].delete([entry.archive for entry in first.sources if entry.vault == "cluster"])
     assert (verified(), verified("--deep")) == (13, 15)
-    assert any(first.id in key for key in verify_results.read_known_problems(vaults.config.cluster.name))
+    assert any(first.id in key for key in known_problems(vaults.config.cluster.name).read())
 
 
 def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults) -> None:
     """A new machine has no cache, so the vault's copy must be readable."""
     vaults["offsite"] = DamagedVault("offsite")
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(
-        BackupRequest(sources=[Source("topology/a")])
-    )
-    work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+    run_backup(vaults.config, vaults, [Source("topology/a")])
+    work = start_verification(vaults.config, vaults)
     work.verify_checksums(vaults.points().find("latest"))
     (problem,) = work.findings.problems
     assert "its descriptor in vault offsite" in problem
@@ -353,28 +318,20 @@ def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults
 
 def test_unconfigured_vault_is_reported_as_unread_not_as_damaged(vaults: Vaults) -> None:
     in_both, offsite_only = (
-        Source("globals/a", kind="globals"),
-        Source("globals/b", vaults=("offsite",), kind="globals"),
+        Source("notes/a", kind="notes"),
+        Source("notes/b", vaults=("offsite",), kind="notes"),
     )
-    first = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[in_both]))
-        .descriptor
-    )
-    second = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[in_both, offsite_only]))
-        .descriptor
-    )
+    first = run_backup(vaults.config, vaults, [in_both]).descriptor
+    second = run_backup(vaults.config, vaults, [in_both, offsite_only]).descriptor
     del vaults["offsite"]
     for id_, unread in ((first.id, 0), (second.id, 1)):
         for deep in (False, True):
-            work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+            work = start_verification(vaults.config, vaults)
             point = vaults.points().find(id_)
             work.verify_by_restore(select_newest([point])) if deep else work.verify_checksums(point)
-            assert "globals/a" in {item.subject.partition(" ")[0] for item in work.findings.items}
+            assert "notes/a" in {item.subject.partition(" ")[0] for item in work.findings.items}
             assert (work.findings.problems, len(work.access_errors)) == ([], unread)
-            assert all("only vault offsite has globals/b" in error.message for error in work.access_errors)
+            assert all("only vault offsite has notes/b" in error.message for error in work.access_errors)
         assert (vaults.points().find(id_).verified is None) == bool(unread)
 
 
@@ -386,6 +343,6 @@ def test_verify_fails_without_recovery_points(vaults: Vaults) -> None:
 
 
 def _verify_problems(vaults: Vaults) -> list[str]:
-    work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+    work = start_verification(vaults.config, vaults)
     work.check_all_vaults(vaults.classified_points())
-    return [problem for item in work.findings.items for problem in item.problems]
+    return [item.message for item in work.findings.items if item.is_failure]

@@ -9,16 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
-from drkit.common.progress import PlainReporter
 from drkit.vault.points import catalog
 from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source
 from tests.support.clocks import ManualClock
 from tests.support.resource_usage import current_usage
+from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 
 pytestmark = pytest.mark.slow
@@ -46,13 +44,13 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
     config = Config.model_validate({"vaults": {"cluster": settings}, "signing_key": {"file": tmp_path / "signing.key"}})
-    vaults, reporter = {"cluster": MemoryVault("cluster")}, PlainReporter()
+    vaults = {"cluster": MemoryVault("cluster")}
     clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))
     sources = [Source("topology", ("cluster",)), Source("datastore", ("cluster",), kind="datastore")]
     warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
     for night in range(NIGHTS):
-        assert BackupRun(config, vaults, clock, reporter).execute(BackupRequest(sources=sources)).descriptor.complete
-        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(apply=True, accepted_missing=())
+        assert run_backup(config, vaults, sources, clock).descriptor.complete
+        run_prune(config, vaults, clock)
         clock.advance(days=1)
         if night == WARM_UP_NIGHTS:
             warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()

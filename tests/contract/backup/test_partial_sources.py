@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.verify_run import VerifyRun
+from drkit.backup.recoverability import assess_recoverability
 from drkit.common.clock import SystemClock
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import PreflightFailed
@@ -21,12 +21,12 @@ from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.object_steps import BackedUpObjects
 from drkit.vault.points.archive_reader import ChecksumReader
 from drkit.vault.points.descriptor import PARTIAL
-from drkit.vault.points.recoverability import assess_recoverability
 from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.vault.engines import start_verification
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def test_partial_archive_is_retained_and_verified(site: ClusterSite) -> None:
     first, second = site.backup(), site.backup()
     listed = site.points()
     assert second.id in points_to_keep(listed.points, site.config.vaults["cluster"].keep, "cluster")
-    verify = VerifyRun(site.config, {"cluster": site.vault}, load_verifier(site.config), SystemClock(), PlainReporter())
+    verify = start_verification(site.config, {"cluster": site.vault})
     verify.verify_checksums(listed.find(first.id))
     assert verify.findings.problems == []
     assert [item.subject for item in verify.findings.items] == [f"point {first.id}", "manifests"]

@@ -9,21 +9,18 @@ from typing import NoReturn
 
 import pytest
 
-from drkit.backup import verify_results
-from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.prune import PruneRun
-from drkit.backup.verify_results import VerifyResult
-from drkit.backup.verify_run import VerifyRun
+from drkit.backup.known_problems import update_known_problems
+from drkit.common.clock import parse_timestamp
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
-from drkit.common.progress import PlainReporter
+from drkit.common.findings import Finding, Severity
 from drkit.service.monitor.status_assessment import AT_RISK, StatusAssessment, assess_status
 from drkit.service.monitor.status_facts import gather_facts
-from drkit.steps.restore_journal import points_in_use
 from drkit.vault.points import catalog
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source, Vaults
+from tests.support.vault.engines import run_backup, run_prune, start_verification
 
 DAY = timedelta(days=1)
 SHORT, LONG = RetentionPolicy(daily=2, weekly=0), RetentionPolicy(daily=30, weekly=0)
@@ -60,21 +57,18 @@ class Site:
         """Run one backup per day and return the point IDs."""
         point_ids = []
         for _ in range(days):
-            run = BackupRun(self.vaults.config, self.vaults, self.clock, PlainReporter())
-            point_ids.append(run.execute(BackupRequest(sources=list(sources))).descriptor.id)
+            point_ids.append(run_backup(self.vaults.config, self.vaults, list(sources), self.clock).descriptor.id)
             self.clock.time += DAY
         return point_ids
 
     def prune(self, accepted: Collection[str] = ()) -> None:
         config = self.vaults.config
-        PruneRun(
-            config, self.vaults, load_verifier(config), self.clock, PlainReporter(), points_in_use=points_in_use
-        ).execute(apply=True, accepted_missing=accepted)
+        run_prune(config, self.vaults, self.clock, accepted=accepted)
 
     def verify(self, point: str = "") -> list[str]:
         """Return the problems that ``drkit verify [POINT]`` would report."""
         config = self.vaults.config
-        work = VerifyRun(config, self.vaults, load_verifier(config), self.clock, PlainReporter())
+        work = start_verification(config, self.vaults, self.clock)
         points = self.vaults.classified_points()
         work.verify_checksums(points.find(point)) if point else work.check_all_vaults(points)
         return work.findings.problems
@@ -208,10 +202,18 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
 def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:
     site.back_up(1, Source("topology"))
     cluster = site.vaults.config.cluster.name
-    verify_results.update_known_problems(
-        cluster, [VerifyResult("topology", ("it ends early",))], "2026-03-01T03:00:00Z", deep=True
+    update_known_problems(
+        cluster,
+        [Finding(subject="topology", message="it ends early")],
+        parse_timestamp("2026-03-01T03:00:00Z"),
+        deep=True,
     )
     [reported] = [finding.text for finding in site.status().findings if "verification failed" in finding.text]
     assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
-    verify_results.update_known_problems(cluster, [VerifyResult("topology")], "2026-03-02T03:00:00Z", deep=True)
+    update_known_problems(
+        cluster,
+        [Finding(severity=Severity.OK, subject="topology", message="intact")],
+        parse_timestamp("2026-03-02T03:00:00Z"),
+        deep=True,
+    )
     assert not any("verification failed" in finding.text for finding in site.status().findings)

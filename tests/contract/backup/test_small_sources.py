@@ -14,10 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.backup import open_sources
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.backup.store_sources import split_in_proportion
-from drkit.backup.verify_run import VerifyRun
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
     BackupFailed,
@@ -28,13 +26,12 @@ from drkit.common.errors import (
     VaultFull,
     VaultUnreachable,
 )
-from drkit.common.progress import PlainReporter
 from drkit.common.streams import background_stream
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.points.signing import load_verifier
 from drkit.vault.vault import StoredFiles
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
+from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 
 
@@ -85,8 +82,7 @@ def sources_of(*sizes: int) -> list[Source]:
 
 
 def back_up(vaults: Vaults, sources: list[Source]) -> Descriptor:
-    run = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-    return run.execute(BackupRequest(sources=sources)).descriptor
+    return run_backup(vaults.config, vaults, sources).descriptor
 
 
 def read(vaults: Vaults, entry: SourceEntry) -> bytes:
@@ -194,7 +190,7 @@ def test_intact_file_does_not_hide_a_damaged_one(vaults: Vaults, damaged: int) -
     stored = vaults["cluster"]._repository()
     stored[entry.archive] = replace(stored[entry.archive], files={**stored[entry.archive].files, entry.path: b"other"})
     for _ in range(2):
-        work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+        work = start_verification(vaults.config, vaults)
         coverage = work.read_due(vaults.points())["cluster"]
         (problem,) = work.findings.problems
         assert entry.name in problem

@@ -10,11 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.verify_run import VerifyRun
 from drkit.common import state
 from drkit.common.clock import SystemClock
-from drkit.common.progress import PlainReporter
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import gather_facts
 from drkit.vault.points import catalog, retention
@@ -22,6 +19,7 @@ from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
+from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 
 PERIOD = timedelta(days=10)
@@ -62,15 +60,13 @@ class History:
         self.config = self.vaults.config.model_copy(update={"vaults": dict.fromkeys(BOTH, settings)})
         for _ in range(POINTS):
             self.clock.time += timedelta(hours=1)
-            BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(
-                BackupRequest(sources=[Source("topology/a")])
-            )
+            run_backup(self.config, self.vaults, [Source("topology/a")], self.clock)
 
     def verify(self) -> list[str]:
         """Run the next night's verification; return the damage."""
         self.clock.time += timedelta(days=1)
         work, points = (
-            VerifyRun(self.config, self.vaults, load_verifier(self.config), self.clock, PlainReporter()),
+            start_verification(self.config, self.vaults, self.clock),
             self.vaults.classified_points(),
         )
         work.check_all_vaults(points)
@@ -155,7 +151,7 @@ def test_a_vault_with_missing_archives_is_not_written_to(history: History) -> No
 
 def test_routine_reads_do_not_change_retention(history: History) -> None:
     """A point that was merely read does not displace the newest verified one."""
-    work = VerifyRun(history.config, history.vaults, load_verifier(history.config), history.clock, PlainReporter())
+    work = start_verification(history.config, history.vaults, history.clock)
     verified = history.vaults.points().points[5]
     work.verify_checksums(verified)
     history.verify()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections.abc import Iterator
 from datetime import datetime, timedelta
@@ -12,7 +11,6 @@ from typing import Any
 import pytest
 
 from drkit.backup.diff_points import diff_archives
-from drkit.backup.verify_run import VerifyRun
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
@@ -23,9 +21,9 @@ from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.selection import select_newest, select_point
-from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.vault.engines import start_verification
 
 NODES = resource("nodes", "Node", namespaced=False)
 SECRETS = resource("secrets", "Secret")
@@ -103,13 +101,13 @@ def test_diff_fails_on_a_damaged_archive(site: ClusterSite) -> None:
 
 def replace_in(sealed: Descriptor, **changed: Any) -> Descriptor:
     """Return the descriptor with only a modified copy of its first source."""
-    return dataclasses.replace(sealed, sources=(dataclasses.replace(sealed.sources[0], **changed),))
+    return sealed.replace(sources=(sealed.sources[0].replace(**changed),))
 
 
 def verify_deep(site: ClusterSite) -> tuple[list[str], list[str]]:
     """Run a deep verification against the API; return the checked items and the problems."""
     vaults = {"cluster": site.vault}
-    work = VerifyRun(site.config, vaults, load_verifier(site.config), SystemClock(), PlainReporter())
+    work = start_verification(site.config, vaults)
     work.verify_by_restore(select_newest(site.points().points), connect(site.api.access))
     return [item.subject for item in work.findings.items], work.findings.problems
 
@@ -140,7 +138,7 @@ def test_only_restored_sources_of_a_point_count_as_verified(site: ClusterSite) -
     points = site.points()
     assert [bool(points.find(point_id).verified) for point_id in (new, old)] == [True, False]
     assert points.find(old).verification_times("restored").keys() == {"topology"}
-    work = VerifyRun(site.config, {"cluster": site.vault}, load_verifier(site.config), Tomorrow(), PlainReporter())
+    work = start_verification(site.config, {"cluster": site.vault}, Tomorrow())
     work.verify_by_restore(select_point(points.find(old), accept_incomplete=False))
     assert site.points().find(old).verified is not None
 

@@ -7,19 +7,19 @@ import select
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from drkit.backup.shrinkage import detect_shrinkage
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.setup.checks.cluster_checks import _check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
+from drkit.sources.kinds import kind_of
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.retention import detect_shrinkage, measure_content
 from tests.support.kube.api_server import resource
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 from tests.support.vault.verify_source import ContentReport, verify_source
@@ -37,7 +37,7 @@ def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, t
     entry = pod.back_up(commands={"backup": ["cat", str(old)], "restore": ["dd", f"of={new}"]})
     assert (entry.name, entry.details["claims"], entry.details["services"]) == ("command/shop/db", ["data"], ["sql"])
     with pytest.raises(VerificationFailed):
-        pod.restore(replace(entry, sha256="0"))
+        pod.restore(entry.replace(sha256="0"))
     pod.cut_after = 600_000
     with pytest.raises(SourceFailed, match="connection was lost"):
         pod.restore(entry)
@@ -84,9 +84,9 @@ def back_up_rows(pod: CommandPod, path: Path, rows: int) -> SourceEntry:
 
 def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod, tmp_path: Path) -> None:
     full, small = (back_up_rows(pod, tmp_path / "db", rows) for rows in (100, 2))
-    (loss,) = detect_shrinkage(small, {"earlier": measure_content(full)}, (), partial=())
+    (loss,) = detect_shrinkage(small, {"earlier": kind_of(full).measure(full)}, (), partial=())
     assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
-    mismatched = replace(small, details=full.details)
+    mismatched = small.replace(details=full.details)
     assert verify_source(pod.vault, mismatched) == ContentReport(("orders: found 2, expected 100",))
     assert pod.restore(mismatched, accept_data_loss=True) == ["orders has 2 of 100 rows"]
 
@@ -133,7 +133,7 @@ def test_program_that_exits_at_once_ends_its_output(pod: CommandPod) -> None:
 def test_database_that_stays_empty_stops_the_restore(pod: CommandPod, tmp_path: Path) -> None:
     full, empty = (back_up_rows(pod, tmp_path / "db", rows) for rows in (5, 0))
     with pytest.raises(RestoreFailed, match="empty after the load"):
-        pod.restore(replace(empty, details=full.details), MANIFESTS)
+        pod.restore(empty.replace(details=full.details), MANIFESTS)
 
 
 def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp_path: Path) -> None:

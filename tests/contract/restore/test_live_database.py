@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -129,7 +128,7 @@ def test_damaged_sqlite_file_is_replaced_and_kept(pod: CommandPod, data: Path, d
     entry, good = pod.back_up(preset="sqlite", path=str(data)), data.read_bytes()
     damaged = {"truncated": good[:8192], "header": b"x" * 100 + good[100:], "emptied": b""}[damage]
     data.write_bytes(damaged)
-    assert "1 of 2 rows" in pod.restore(replace(entry, details={**entry.details, "counts": {"notes": 2}}))[0]
+    assert "1 of 2 rows" in pod.restore(entry.replace(details={**entry.details, "counts": {"notes": 2}}))[0]
     assert data.read_bytes() == damaged
     assert not pod.restore(entry)
     assert pod.result["rows"] == 1

@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -155,7 +154,7 @@ def test_failure_leaves_every_file(changed: Volume, program: str, arguments: str
 
 def test_damaged_archive_leaves_every_file(changed: Volume) -> None:
     live = contents(changed.root)
-    changed.entry = replace(changed.entry, size=changed.entry.size + 1)
+    changed.entry = changed.entry.replace(size=changed.entry.size + 1)
     with pytest.raises(VerificationFailed, match="checksum"):
         changed.restore()
     assert contents(changed.root) == live

@@ -19,15 +19,12 @@ from typing import Any, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import WatchedProcess
-from drkit.common.clock import SystemClock
 from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.common.progress import PlainReporter
 from drkit.setup.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.sources.volumes import volume_archive
 from drkit.vault.points.signing import load_verifier
@@ -36,6 +33,7 @@ from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import memory_api, resource
+from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.waiting import until
 
@@ -227,7 +225,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     target = Target(servers=[Server(name=node.name, address="127.0.0.1")])
     config = vaults.config.model_copy(update={"targets": {"live": target}})
     source = replace(node.cluster.source(node), vaults=tuple(vaults))
-    assert BackupRun(config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=(source,))).complete
+    assert run_backup(config, vaults, (source,)).complete
     setup = Site(config, cast("Any", vaults), load_verifier(config), tmp_path)
     api = connect(node.cluster.api.access)
     monkeypatch.setattr("drkit.vault.site.open_site", lambda _: setup)

@@ -75,7 +75,7 @@ def restoring(
     """Back up the objects and yield the actions of a restore; mode ``manifests`` starts from an empty cluster."""
     sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
     for name in filter(None, (step.details.source for step in steps)):
-        sources[name] = SourceEntry(name, "database", "cluster", OK)
+        sources[name] = SourceEntry(name=name, kind="database", vault="cluster", status=OK)
     if mode == "manifests":
         site.api.objects.clear()
     plan, api = RestorePlan("new", steps, (), mode=mode, request=RestoreRequest(**options)), connect(site.api.access)

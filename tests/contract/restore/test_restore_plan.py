@@ -14,16 +14,17 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.create_point import create_point
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.sources.volumes.volume_claims import UncoveredVolume
 from drkit.steps import restore_journal as journal
 from drkit.vault.borg import open_vaults
+from drkit.vault.points.descriptor import UncoveredVolume
+from tests.support.vault.engines import site_of
 
 CONFIG = """
 cluster: {name: docfast}
@@ -88,9 +89,10 @@ class RestoreCli:
         self._file.write_text(CONFIG)
         (directory / "passphrase").write_text("correct horse battery staple\n")
         config = load_config(self._file)
-        run = BackupRun(config, open_vaults(config), SystemClock(), PlainReporter())
         volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
-        assert run.execute(BackupRequest(sources=SOURCES, volumes=[volume])).descriptor.complete
+        assert create_point(
+            site_of(config, open_vaults(config)), SOURCES, SystemClock(), PlainReporter(), uncovered=[volume]
+        ).descriptor.complete
 
     def run(self, *arguments: str, expect: int = 0) -> Result:
         """Run ``drkit restore``."""

@@ -102,7 +102,7 @@ def test_workload_pinned_to_a_node_that_was_renamed_is_reported(api: MemoryApi) 
             stale_objects.WORKLOADS[0],
             {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec},
         )
-    context: Any = SimpleNamespace(sources={"datastore": replace(source(), ended="2026-03-01T00:00:00Z")}, dsns={})
+    context: Any = SimpleNamespace(sources={"datastore": source().replace(ended="2026-03-01T00:00:00Z")}, dsns={})
     target: Any = SimpleNamespace(
         planned={"s1": SimpleNamespace(node="s1")}, machine=lambda *_: NEW_NODE, api=lambda _: connect(api.access)
     )
@@ -118,7 +118,7 @@ def test_external_etcd_is_restored_from_the_extracted_file_at_the_new_endpoint(t
     vaults = {"cluster": MemoryVault("cluster")}
     files = store_source(vaults["cluster"], ServerFilesSource(old))
     details: dict[str, Any] = {"datastore": "external-etcd", "bootstrap": [bootstrap_key_for("of-the-cluster")]}
-    datastore = replace(files, name="datastore", kind="datastore", file="datastore", details=details)
+    datastore = files.replace(name="datastore", kind="datastore", file="datastore", details=details)
     node = NodeDetails(name="s1", role="server", node="s1", source=files.name)
     steps = (Step("files s1", "files", "", (), node), Step("datastore s1", "datastore", "", (), node))
     plan = RestorePlan("new", steps, (PlannedSource("datastore", "POINT", 0, 0),), mode="etcd")

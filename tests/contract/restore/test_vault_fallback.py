@@ -7,7 +7,7 @@ import json
 import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,7 +16,6 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
@@ -51,6 +50,7 @@ from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
+from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 
 NODE = LocalNode("k3s-w1")
@@ -116,11 +116,7 @@ class TwoVaultSite:
             for source in real
         ]
         sources[0].open = open_volume
-        assert (
-            BackupRun(self.vaults.config, self.vaults, SystemClock(), PlainReporter())
-            .execute(BackupRequest(sources=[*sources, *extra_sources]))
-            .complete
-        )
+        assert run_backup(self.vaults.config, self.vaults, [*sources, *extra_sources]).complete
 
     def run(self, *arguments: str, expect: int = 0) -> Any:
         """Run a command and return its JSON."""
@@ -286,5 +282,5 @@ def test_diff_and_audit_fall_back(damaged_site: TwoVaultSite) -> None:
 def test_a_partial_copy_does_not_replace_a_complete_one() -> None:
     """A fallback never restores less than the user was promised."""
     complete = builders.source("manifests")
-    copies = [complete, replace(complete, vault="offsite", status=PARTIAL)]
+    copies = [complete, complete.replace(vault="offsite", status=PARTIAL)]
     assert builders.point(builders.NOON, copies).usable(copies) == [complete]

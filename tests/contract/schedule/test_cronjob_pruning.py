@@ -12,18 +12,17 @@ from typing import Any
 import pytest
 import yaml
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.config.sections import source_names
 from drkit.common.errors import VerificationFailed
-from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
 from drkit.service.cronjobs.kustomize import render_tree
+from drkit.sources.kinds import database_kinds
 from drkit.vault.points import catalog, signing
 from tests.support.clocks import ManualClock
 from tests.support.schedule.cronjobs_tree import config
+from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 
 START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
@@ -63,7 +62,7 @@ class Pods:
         self._monkeypatch = monkeypatch
         self._box: dict[str, MemoryVault] = {}
         key = signing.load_or_create_signer(self.configs[EVERYTHING], may_create=True)
-        (directory / "databases-signing.key").write_text(key.delegate())
+        (directory / "databases-signing.key").write_text(key.delegate(database_kinds()))
 
     def _pod(self, job: str) -> tuple[Config, dict[str, MemoryVault]]:
         """Switch to a new pod's environment, and return its configuration and vaults."""
@@ -81,17 +80,12 @@ class Pods:
         sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
         for database in settings.databases:
             sources += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
-        return (
-            BackupRun(settings, vaults, self.clock, PlainReporter())
-            .execute(BackupRequest(sources=sources))
-            .descriptor.id
-        )
+        return run_backup(settings, vaults, sources, self.clock).descriptor.id
 
     def prune(self, *accepted: str) -> set[str]:
         """Run the prune job and return the IDs of the pruned points."""
         settings, vaults = self._pod(PRUNE)
-        work = PruneRun(settings, vaults, signing.load_verifier(settings), self.clock, PlainReporter())
-        return {point for result in work.execute(apply=True, accepted_missing=accepted) for point in result.removed}
+        return run_prune(settings, vaults, self.clock, accepted)
 
     def steal(self, point: str) -> None:
         """Delete all archives of a point, as an attacker with the backup key could."""

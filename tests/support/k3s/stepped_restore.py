@@ -12,8 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
-from datetime import datetime
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any, cast
@@ -23,6 +22,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import Node as Host
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import K3sInstallation, SshConfig
+from drkit.common.values import to_document
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
 from drkit.sources.k3s.file_archive import read_node_files
@@ -106,7 +106,7 @@ def back_up(
             DatastoreSource(hosts[: len(servers)], "suite", programs),
         ]
         for source in sources:
-            entries[source.name] = asdict(store_source(vault, source, archive=source.name.replace("/", "-")))
+            entries[source.name] = to_document(store_source(vault, source, archive=source.name.replace("/", "-")))
     finally:
         for host in hosts:
             host.close()
@@ -258,7 +258,8 @@ class SteppedRestore:
 
     @property
     def cleanup_request(self) -> CleanupRequest:
-        return CleanupRequest(self.restore, datetime.fromisoformat(self.archive.source.ended), hosts=(DATABASE,))
+        assert self.archive.source.ended
+        return CleanupRequest(self.restore, self.archive.source.ended, hosts=(DATABASE,))
 
     @property
     def version(self) -> str:

@@ -8,13 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import Node
-from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
-from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.steps.source import Source
@@ -22,6 +19,7 @@ from drkit.vault.points import catalog
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import MemoryApi, memory_api
+from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 
 
@@ -38,8 +36,7 @@ class ClusterSite:
         sources: list[Source] = [ManifestsSource(connect(self.api.access))]
         if topology:
             sources.append(TopologySource(connect(self.api.access), hosts, None))
-        run = BackupRun(self.config, {"cluster": self.vault}, SystemClock(), PlainReporter())
-        return run.execute(BackupRequest(sources=sources)).descriptor
+        return run_backup(self.config, {"cluster": self.vault}, sources).descriptor
 
     def points(self) -> catalog.Catalog:
         """Return the vault's catalog."""

@@ -13,6 +13,7 @@ import yaml
 
 from drkit.common.config.loader import load_config
 from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
+from drkit.sources.kinds import database_kinds
 from drkit.vault.points.signing import load_or_create_signer
 from tests.support import ROOT
 from tests.support.lab.lab_commands import kubectl
@@ -209,7 +210,7 @@ def build_secrets(lab: Lab, tree: KustomizeTree) -> list[dict[str, Any]]:
 
     def content(key: str) -> str:
         if key == "databases-signing.key":
-            return load_or_create_signer(load_config(Path(lab["config"])), may_create=False).delegate()
+            return load_or_create_signer(load_config(Path(lab["config"])), may_create=False).delegate(database_kinds())
         name = files.get(key) or files[key.removeprefix("cluster-").removeprefix("databases-")]
         return (directory / name).read_text()
 

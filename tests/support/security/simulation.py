@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.backup_run import BackupOutcome, BackupRequest, BackupRun
-from drkit.backup.prune import PruneRun
+from drkit.backup.create_point import BackupOutcome
+from drkit.backup.prune import drop_point
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.steps.restore_journal import points_in_use
 from drkit.vault.points import catalog
 from drkit.vault.points.signing import load_verifier
 from tests.support.builders import NOON
 from tests.support.clocks import ManualClock
+from tests.support.vault.engines import run_backup, run_prune, site_of
 from tests.support.vault.memory_vault import MemoryVault
 
 
@@ -72,23 +72,17 @@ class Simulation:
         self.use_machine(machine)
         self.clock.advance(minutes=1)
         sources = [_Source(name, name.partition("/")[0], details) for name, details in content.items()]
-        return BackupRun(self.config, self.vaults, self.clock, PlainReporter()).execute(BackupRequest(sources=sources))
+        return run_backup(self.config, self.vaults, sources, self.clock)
 
-    def pruner(self) -> PruneRun:
-        """Switch to the machine that prunes."""
+    def drop(self, point: str) -> None:
+        """Delete a point on the machine that prunes."""
         self.use_machine("prune")
-        return PruneRun(
-            self.config,
-            self.vaults,
-            load_verifier(self.config),
-            self.clock,
-            PlainReporter(),
-            points_in_use=points_in_use,
-        )
+        drop_point(site_of(self.config, self.vaults), point, lambda _: None, self.clock, PlainReporter())
 
     def prune(self) -> None:
         """Apply retention."""
-        self.pruner().execute(apply=True)
+        self.use_machine("prune")
+        run_prune(self.config, self.vaults, self.clock)
 
     def nights(self, content: Mapping[str, Any], count: int) -> list[str]:
         """Back up and prune once a day, and return the ids of the new points."""

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.sources.kinds import kind_of
 from drkit.steps.source import Source
 from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.vault import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
@@ -133,6 +134,7 @@ def store_source(vault: MemoryVault, source: Source, *, archive: str = "archive"
         file=source.file_name,
         size=result.size,
         sha256=result.sha256,
-        ended=datetime.now(UTC).isoformat(),
+        ended=datetime.now(UTC),
+        traits=kind_of(source).traits,
         details=details,
     )

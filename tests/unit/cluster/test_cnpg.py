@@ -12,7 +12,8 @@ import pytest
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instance, ready_instances
 from drkit.cluster.sql.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 from drkit.common.errors import SourceFailed
-from drkit.sources.volumes.volume_claims import find_uncovered_volumes, format_volume
+from drkit.sources.kinds import find_kind
+from drkit.sources.volumes.volume_claims import find_uncovered_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 
@@ -190,11 +191,17 @@ def test_released_volume_is_reported() -> None:
         {"metadata": {"name": "pv-2"}, "spec": {**spec, "claimRef": None}, "status": {"phase": "Available"}},
     ]
     found = find_uncovered_volumes(volumes, [], [], [], ())
-    assert [format_volume({**vars(volume)}) for volume in found] == ["a/gone (5Gi, fast)"]
+    assert [str(volume) for volume in found] == ["a/gone (5Gi, fast)"]
 
 
 def entry(name: str, *, ok: bool = True) -> SourceEntry:
-    return SourceEntry(name, name.partition("/")[0], "databases", "ok" if ok else "failed")
+    return SourceEntry(
+        name=name,
+        kind=name.partition("/")[0],
+        traits=find_kind(name).traits,
+        vault="databases",
+        status="ok" if ok else "failed",
+    )
 
 
 def test_new_and_removed_sources_are_reported() -> None:

@@ -158,5 +158,5 @@ def test_removing_a_lab_removes_its_vault_state(tmp_path: Path, monkeypatch: pyt
     for path in state_files:
         path.parent.mkdir(exist_ok=True)
         path.write_text("{}")
-    prepare_vaults.forget_vault(vault_identity("ssh://a@192.0.2.1/./x"))
+    prepare_vaults.remove_vault_records(vault_identity("ssh://a@192.0.2.1/./x"))
     assert [path.exists() for path in state_files] == [False, True]

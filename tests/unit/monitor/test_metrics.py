@@ -23,7 +23,7 @@ from drkit.service.monitor import prometheus
 from drkit.service.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
 from drkit.service.monitor.status_assessment import StatusAssessment, assess_status
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
-from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
+from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.site import Site
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed

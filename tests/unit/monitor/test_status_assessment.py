@@ -11,6 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup import recoverability
+from drkit.backup.recoverability import assess_recoverability
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
@@ -32,11 +34,10 @@ from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts
 from drkit.service.schedule import job_records
 from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
 from drkit.service.schedule.jobs import CronSchedule
-from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
-from drkit.vault.points import recoverability
+from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import UncoveredVolume
 from drkit.vault.points.point import Point
-from drkit.vault.points.recoverability import assess_recoverability
 from tests.support import html_checks
 from tests.support.builders import NOON, failed, point, source
 
@@ -62,10 +63,10 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
     summaries = tuple(
         PointFacts(
             backup.id,
-            backup.summary.created,
+            format_timestamp(backup.created),
             complete=backup.complete,
             level=backup.verified.level if backup.verified else "",
-            at=backup.verified.at if backup.verified else "",
+            at=format_timestamp(backup.verified.at) if backup.verified else "",
         )
         for backup in points
     )
@@ -93,7 +94,7 @@ def test_failed_verification_is_a_risk() -> None:
 
 
 def test_newer_database_point_does_not_hide_incomplete_cluster_point() -> None:
-    incomplete = point(NOON - HOUR, [source("topology", vault="cluster"), replace(failed("topology"), vault="offsite")])
+    incomplete = point(NOON - HOUR, [source("topology", vault="cluster"), failed("topology").replace(vault="offsite")])
     newer = point(NOON, verified="restored")
     problems = assess_recoverability(config("billing"), Catalog((newer, incomplete)), NOON + HOUR, None).problems
     assert problems == (f"the newest recovery point {incomplete.id} is incomplete in vault offsite",)
@@ -183,9 +184,9 @@ def test_job_and_escrow_problems_are_risks_and_unfinished_restores_notes() -> No
 
 
 def test_volume_without_a_backup_is_a_risk() -> None:
-    volume = {"namespace": "a", "claim": "data", "size": "1Gi", "storage_class": "local-path", "used_by": []}
+    volume = UncoveredVolume(namespace="a", claim="data", size="1Gi", storage_class="local-path", used_by=())
     baseline = make_facts(GOOD_POINT)
-    result = assess_status(replace(baseline, status=replace(baseline.status, volumes=(volume,))))
+    result = assess_status(replace(baseline, status=baseline.status.replace(volumes=(volume,))))
     assert finding_keys(result, AT_RISK) == ["volume/a/data"]
 
 
@@ -212,8 +213,8 @@ def test_verdict_is_the_worst_finding_and_has_a_reason(
 @pytest.mark.parametrize(("kind", "method"), [("database", "restored"), ("manifests", "read"), ("datastore", "read")])
 def test_only_what_was_loaded_into_a_server_is_called_restored(kind: str, method: str) -> None:
     facts = make_facts(point(NOON, [source()]))
-    sources = tuple(replace(item, kind=kind, verified_at=format_timestamp(NOON)) for item in facts.status.sources)
-    result = assess_status(replace(facts, status=replace(facts.status, sources=sources)))
+    sources = tuple(item.replace(kind=kind, verified_at=NOON) for item in facts.status.sources)
+    result = assess_status(replace(facts, status=facts.status.replace(sources=sources)))
     assert any(line.endswith(f" ago, {method}") for line in status_report.render_status_text(result))
 
 
@@ -292,8 +293,8 @@ def test_empty_vault_is_reported() -> None:
 def test_problem_key_is_independent_of_other_problems() -> None:
     """A changing key would trigger a false recovery notification."""
     single, several = (make_facts(GOOD_POINT) for _ in range(2))
-    single = replace(single, status=replace(single.status, problems=("signature",)))
-    several = replace(several, status=replace(several.status, problems=("another", "signature")))
+    single = replace(single, status=single.status.replace(problems=("signature",)))
+    several = replace(several, status=several.status.replace(problems=("another", "signature")))
     assert set(finding_keys(assess_status(single), AT_RISK)) < set(finding_keys(assess_status(several), AT_RISK))
 
 
@@ -302,7 +303,7 @@ def test_problem_key_is_independent_of_the_point_id() -> None:
     texts = (f"the newest recovery point 2026030{day}T040000Z-abc123 is incomplete in vault offsite" for day in (1, 2))
     nights = [make_facts(GOOD_POINT) for _ in range(2)]
     first, second = (
-        assess_status(replace(night, status=replace(night.status, problems=(text,))))
+        assess_status(replace(night, status=night.status.replace(problems=(text,))))
         for night, text in zip(nights, texts, strict=True)
     )
     assert finding_keys(first, AT_RISK) == finding_keys(second, AT_RISK)

@@ -8,6 +8,7 @@ import pytest
 
 from drkit.backup import sealing
 from drkit.common import state
+from drkit.common.clock import parse_timestamp
 from drkit.common.errors import NoSuchPoint, VerificationFailed, WrongKey
 from drkit.vault.points import catalog
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, Verification, encode_verification
@@ -139,9 +140,7 @@ def test_cache_drops_descriptors_of_deleted_points() -> None:
     vault = MemoryVault()
     vault.create()
     for created in (NOON, NOON + timedelta(hours=1), NOON + timedelta(hours=2)):
-        sealing.store_seal(
-            vault, sealing.sign_descriptor("docfast", builders.descriptor(created), created, builders.signer())
-        )
+        sealing.store_seal(vault, sealing.sign_descriptor(builders.descriptor(created), builders.signer()))
     cache = state.cache_dir() / "descriptors"
     assert len(list(cache.iterdir())) == 3
     vault.delete([vault.archives()[0].name])
@@ -165,13 +164,15 @@ def test_deepest_then_newest_verification_counts() -> None:
     store = Vaults()
     point = store.seal(NOON)
     for day, level in (("02", "restored"), ("03", "restored"), ("04", "checksums")):
-        record = Verification(f"2026-03-{day}T00:00:00Z", level)
+        record = Verification(at=parse_timestamp(f"2026-03-{day}T00:00:00Z"), level=level)
         store.put(
             "databases",
             f"docfast.{point}.verified-202603{day}T000000Z",
             encode_verification(point, record, builders.signer()),
         )
-    assert store.catalog().points[0].verified == Verification("2026-03-03T00:00:00Z", "restored")
+    assert store.catalog().points[0].verified == Verification(
+        at=parse_timestamp("2026-03-03T00:00:00Z"), level="restored"
+    )
 
 
 def test_partial_verifications_add_up() -> None:
@@ -180,11 +181,15 @@ def test_partial_verifications_add_up() -> None:
     point = store.seal(NOON, ("cluster", "databases"))
     for day, level, indexes, verified in (
         ("02", "restored", (0,), None),
-        ("03", "checksums", (1,), Verification("2026-03-02T00:00:00Z", "checksums")),
-        ("04", "restored", (1,), Verification("2026-03-02T00:00:00Z", "restored")),
-        ("05", "checksums", None, Verification("2026-03-02T00:00:00Z", "restored")),
+        ("03", "checksums", (1,), Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="checksums")),
+        ("04", "restored", (1,), Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored")),
+        ("05", "checksums", None, Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored")),
     ):
-        record = encode_verification(point, Verification(f"2026-03-{day}T00:00:00Z", level, indexes), builders.signer())
+        record = encode_verification(
+            point,
+            Verification(at=parse_timestamp(f"2026-03-{day}T00:00:00Z"), level=level, sources=indexes),
+            builders.signer(),
+        )
         for vault in store.archives:
             store.put(vault, f"docfast.{point}.verified-202603{day}T000000Z", record)
         assert store.catalog().points[0].verified == verified
@@ -197,7 +202,9 @@ def test_verifying_one_copy_does_not_verify_another() -> None:
     record = (
         store.catalog()
         .points[0]
-        .make_verification("2026-03-02T00:00:00Z", "restored", store.catalog().points[0].complete_sources)
+        .make_verification(
+            parse_timestamp("2026-03-02T00:00:00Z"), "restored", store.catalog().points[0].complete_sources
+        )
     )
     assert record.sources == (0,)
     store.put(
@@ -205,7 +212,9 @@ def test_verifying_one_copy_does_not_verify_another() -> None:
         f"docfast.{sealed.id}.verified-20260302T000000Z",
         encode_verification(sealed.id, record, builders.signer()),
     )
-    assert store.catalog().points[0].verified == Verification("2026-03-02T00:00:00Z", "restored")
+    assert store.catalog().points[0].verified == Verification(
+        at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored"
+    )
     store.archives["cluster"].clear()
     (point,) = store.catalog().points
     assert (point.complete, point.verified) == (True, None)
@@ -222,7 +231,7 @@ def test_malformed_verification_record_is_ignored(comment: str) -> None:
 def test_forged_or_replayed_verification_is_ignored() -> None:
     store = Vaults()
     point, other = store.seal(NOON), store.seal(NOON - timedelta(days=1))
-    record = Verification("2026-03-02T00:00:00Z", "restored")
+    record = Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored")
     store.put(
         "databases",
         f"docfast.{point}.verified-20260302T000000Z",

@@ -6,14 +6,15 @@ import base64
 import hashlib
 import json
 import zlib
-from dataclasses import replace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.common.clock import parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed, WrongKey
+from drkit.common.values import to_document
 from drkit.vault.points.descriptor import (
     FAILED,
     OK,
@@ -69,12 +70,12 @@ def _comment(body: bytes, signature: str | None = None) -> str:
 
 @given(st.lists(_SOURCES, max_size=4), _NAMES, st.dictionaries(_NAMES, _JSON, max_size=3))
 def test_descriptor_and_summary_round_trip(sources: list[SourceEntry], cluster: str, versions: dict[str, Any]) -> None:
-    sealed = replace(SEALED, sources=tuple(sources), cluster=cluster, versions=versions)
+    sealed = SEALED.replace(sources=tuple(sources), cluster=cluster, versions=versions)
     text = encode_descriptor(sealed, SIGNER)
     assert decode_descriptor(text, VERIFIER, _sha256(text)) == sealed
     summary = decode_summary(encode_summary(sealed, text, SIGNER), VERIFIER)
     assert (summary.id, summary.cluster, summary.complete) == (sealed.id, cluster, sealed.complete)
-    assert summary.sources == tuple(replace(source, details={}) for source in sources)
+    assert summary.sources == tuple(source.replace(details={}) for source in sources)
     assert summary.sha256 == _sha256(text)
 
 
@@ -152,7 +153,7 @@ def test_signature_must_match_the_claimed_key() -> None:
 
 
 def test_unknown_format_is_rejected() -> None:
-    body = {**SEALED.as_json(), "format": 2}
+    body = {**to_document(SEALED), "format": 2}
     signature = SIGNER.sign(canonical_json(body))
     text = json.dumps({"descriptor": body, "key": SIGNER.public, "signature": signature}).encode()
     with pytest.raises(VerificationFailed, match="format 2"):
@@ -160,7 +161,7 @@ def test_unknown_format_is_rejected() -> None:
 
 
 def test_comment_is_short_and_needs_no_escaping() -> None:
-    many = replace(SEALED, sources=tuple(builders.source(f"database/{number}") for number in range(100)))
+    many = SEALED.replace(sources=tuple(builders.source(f"database/{number}") for number in range(100)))
     comment = encode_summary(many, TEXT, SIGNER)
     assert comment.isascii()
     assert comment.isprintable()
@@ -176,10 +177,10 @@ def test_summary_of_many_sources_fits_into_one_argument() -> None:
             return hashlib.sha256(str(number).encode()).hexdigest()
 
         sources = (
-            replace(builders.source(f"database/a/{number}"), archive_id=digest(number), sha256=digest(-number))
+            builders.source(f"database/a/{number}").replace(archive_id=digest(number), sha256=digest(-number))
             for number in range(1, count + 1)
         )
-        return replace(SEALED, sources=tuple(sources))
+        return SEALED.replace(sources=tuple(sources))
 
     comment = encode_summary(sealed(1500), TEXT, SIGNER)
     assert len(comment) < 128 * 1024
@@ -192,7 +193,9 @@ def test_summary_of_many_sources_fits_into_one_argument() -> None:
 
 
 def test_verification_record_is_compact_and_its_sources_are_signed() -> None:
-    record = Verification("2026-03-02T00:00:00Z", "restored", tuple(range(0, 1000, 2)))
+    record = Verification(
+        at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored", sources=tuple(range(0, 1000, 2))
+    )
     comment = encode_verification(SEALED.id, record, SIGNER)
     assert decode_verification(SEALED.id, comment, VERIFIER) == record
     assert len(comment) < 4000
@@ -211,7 +214,7 @@ def test_verification_record_without_sources_covers_all() -> None:
         }
     )
     comment = f"drkit1-verified.{base64.urlsafe_b64encode(body).decode()}.{SIGNER.sign(body)}"
-    record = Verification("2026-03-02T00:00:00Z", "restored")
+    record = Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored")
     assert decode_verification(SEALED.id, comment, VERIFIER) == record
     assert encode_verification(SEALED.id, record, SIGNER) == comment
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 
 from drkit.backup import diff_points as diff
+from drkit.backup import recoverability
 from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.backup.prune import deletion_order
 from drkit.common.config.model import Config
 from drkit.common.errors import VerificationFailed
-from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.vault import Archive
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source

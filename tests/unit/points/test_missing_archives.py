@@ -118,7 +118,7 @@ def test_deleted_point_without_a_trusted_summary_is_reported() -> None:
     """Whether retention would have kept the point is unknown."""
     storage = Vaults()
     point = storage.seal(NOON)
-    records = {name: RecordedArchives(record.archives) for name, record in current_records(storage).items()}
+    records = {name: RecordedArchives(archives=record.archives) for name, record in current_records(storage).items()}
     storage.remove("databases", point)
     assert {archive for archive, _ in reported_missing(storage, records)} == {
         f"docfast.{point}.databases-source",

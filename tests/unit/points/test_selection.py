@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cli.points import describe_state
+from drkit.backup.inspect_points import describe_state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.sources.kinds import expected_sources_if_any
 from drkit.vault.points.point import Point
 from drkit.vault.points.selection import (
     ExpectedSources,
     align_with_source,
-    expected_sources_if_any,
     matches_selector,
     select_newest,
     select_point,

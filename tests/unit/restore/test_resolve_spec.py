@@ -127,7 +127,7 @@ def test_omitted_databases_and_volumes_cause_warnings() -> None:
 def test_cnpg_clusters_without_database_backup_cause_a_warning(counted: int, without_backup: tuple[str, ...]) -> None:
     kinds = {"a": {"group": "postgresql.cnpg.io", "plural": "clusters", "objects": counted}}
     backup = make_backup(reference_sources())
-    manifests = replace(backup.sources["manifests"], details={"kinds": kinds})
+    manifests = backup.sources["manifests"].replace(details={"kinds": kinds})
     resolved = resolve_restore(replace(backup, sources={**backup.sources, "manifests": manifests}))
     assert resolved.spec.empty_volumes == ("docfast/uploads", *without_backup)
     assert any("no backup of their databases" in warning for warning in resolved.warnings) is bool(without_backup)

@@ -16,7 +16,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
-from drkit.sources.volumes.volume_claims import UncoveredVolume
+from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 
 OLD, NEW = "2026-03-01T10:00:00Z", "2026-03-01T12:00:00Z"

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import datetime
 from typing import Any
 
 from drkit.cluster import k3s
@@ -232,7 +231,8 @@ class NodeSteps:
             self._first_start(call)  # k3s is not enabled yet, so it is down if the server has rebooted
         api, pending = self._admin_api.api(call), call.step.details_as(PendingDataDetails)
         cnpg_clusters = [parse_cluster_name(name) for name in pending.clusters]
-        backup_time = datetime.fromisoformat(self._context.sources[DATASTORE].ended)
+        backup_time = self._context.sources[DATASTORE].ended
+        assert backup_time is not None  # noqa: S101 - only a summary omits it
         cluster_api.require_restored_datastore(api, backup_time)
         claims = list_items(api, stale_objects.CLAIMS.path)
         cnpg_claims = frozenset(

@@ -26,7 +26,8 @@ from drkit.sources.objects.restore.suspend_workloads import (
     select_workloads,
     suspend_patch,
 )
-from drkit.sources.volumes.volume_claims import Claim, UncoveredVolume, affinity_hosts, find_uncovered_volumes
+from drkit.sources.volumes.volume_claims import Claim, affinity_hosts, find_uncovered_volumes
+from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
 """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""

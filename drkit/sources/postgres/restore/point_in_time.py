@@ -11,7 +11,7 @@ import hashlib
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, BinaryIO, cast
@@ -28,6 +28,7 @@ from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.wal import wal_archive
@@ -155,7 +156,10 @@ class PointInTimeRecovery:
             self.warnings.append(f"this machine may have newer WAL than the vault: {error.message}")
 
     def _is_selected(self, source: str) -> bool:
-        entry, only = SourceEntry(source, "database", RECOVERED, OK), self._request.only
+        entry, only = (
+            SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=OK),
+            self._request.only,
+        )
         configured = (name for database in self._archive.config.wal_databases for name in source_names(database))
         return any(source_matches(source, name) for name in configured) and (
             not only or any(matches_selector(entry, selector) for selector in only)
@@ -215,7 +219,10 @@ class PointInTimeRecovery:
         end, newest = windows[0].end, max([*dumps, *(mark.time for record in records for mark in record.marks)])
         message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
         if at and end < at and end < newest and not self._request.accept_incomplete:
-            covered = ", ".join(f"{first} to {last}" for first, last in wal_archive.recoverable_periods(available))
+            covered = ", ".join(
+                f"{format_timestamp(first)} to {format_timestamp(last)}"
+                for first, last in wal_archive.recoverable_periods(available)
+            )
             raise NoSuchPoint(
                 f"{message}: {format_timestamp(at)} is in a gap of its WAL; nothing was changed",
                 f"choose a time from {covered}; or take the last state before it with --accept-incomplete",
@@ -249,7 +256,14 @@ class PointInTimeRecovery:
                 roles = _save_source(output, f"globals/{choice.stream}", "globals.sql", directory)
         if recovered.time < (at or datetime.now(UTC) - timedelta(seconds=MAX_LAG_SECONDS)):
             self.warnings.append(f"the WAL of {choice.stream} ends at {time}")
-        descriptor = Descriptor(point, config.cluster.name, time, time, (*sources, replace(roles, details=details)), {})
+        descriptor = Descriptor(
+            id=point,
+            cluster=config.cluster.name,
+            created=recovered.time.replace(microsecond=0),
+            finished=recovered.time.replace(microsecond=0),
+            sources=(*sources, roles.replace(details=details)),
+            versions={},
+        )
         state.write_durably(directory / _DESCRIPTOR, TypeAdapter(Descriptor).dump_json(descriptor).decode())
         self._archive.reporter.note(f"{choice.stream}: recovered to {time}")
         return _as_point(descriptor)
@@ -269,7 +283,7 @@ class PointInTimeRecovery:
                 continue
             if name in present:
                 entry = self._dump(scratch, source, name, directory)
-                sources.append(replace(entry, details={**entry.details, **instance}))
+                sources.append(entry.replace(details={**entry.details, **instance}))
             elif self._request.only or not is_cnpg:
                 self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
         return sources
@@ -281,7 +295,7 @@ class PointInTimeRecovery:
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
         checksums = self._archive.config.fingerprints == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, checksums=checksums) as dump:
-            return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
+            return _save_source(dump, source, "database.dump", directory).replace(details=dump.details())
 
 
 def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
@@ -290,7 +304,12 @@ def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
 
 def _as_point(descriptor: Descriptor) -> Point:
     summary = Summary(
-        descriptor.id, descriptor.cluster, descriptor.created, complete=True, sources=descriptor.sources, sha256=""
+        id=descriptor.id,
+        cluster=descriptor.cluster,
+        created=descriptor.created,
+        complete=True,
+        sources=descriptor.sources,
+        sha256="",
     )
     return Point(summary, {}, recovered=descriptor)
 
@@ -338,4 +357,14 @@ def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: P
         os.fsync(file.fileno())
     stream.finish()
     kind = source.partition("/")[0]
-    return SourceEntry(source, kind, RECOVERED, OK, str(path), file=file_name, size=size, sha256=digest.hexdigest())
+    return SourceEntry(
+        name=source,
+        kind=kind,
+        traits=DATABASE_TRAITS if kind == "database" else GLOBALS_TRAITS,
+        vault=RECOVERED,
+        status=OK,
+        archive=str(path),
+        file=file_name,
+        size=size,
+        sha256=digest.hexdigest(),
+    )

@@ -11,7 +11,6 @@ SHA-256 of the data, so archives can be neither forged nor swapped.
 from __future__ import annotations
 
 import base64
-import json
 import re
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -29,6 +28,8 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL, Model
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VaultLocked, VerificationFailed, WrongKey
 from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
+from drkit.common.values import Value
 from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
@@ -151,7 +152,7 @@ def windows_for(windows: Iterable[RecoveryWindow], at: datetime | None) -> list[
     return [window for time, window in reversed(reach) if time == best]
 
 
-def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[str, str]]:
+def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[datetime, datetime]]:
     """Join overlapping windows and return their first and last full second."""
     joined: list[list[datetime]] = []
     for window in windows:
@@ -160,7 +161,8 @@ def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[str, st
         else:
             joined.append([window.start, window.end])
     round_up = timedelta(microseconds=999_999)
-    return [(format_timestamp(start + round_up), format_timestamp(max(end, start + round_up))) for start, end in joined]
+    rounded = [((start + round_up).replace(microsecond=0), end.replace(microsecond=0)) for start, end in joined]
+    return [(start, max(start, end)) for start, end in rounded]
 
 
 def resume_segment(records: Sequence[WalRecord], chain: str, current: WalMark) -> int | None:
@@ -200,6 +202,13 @@ def expired_records(records: Sequence[WalRecord], days: int, now: datetime) -> l
         return start is not None and any(name[8:] >= start.segment_name(start.segment)[8:] for name in record.files)
 
     return [record for record in records if not (record.created > cutoff or record.name in needed or is_needed(record))]
+
+
+class _Reach(Value):
+    """How far this machine has seen a window reach."""
+
+    stream: str
+    end: datetime
 
 
 @dataclass(frozen=True)
@@ -275,9 +284,10 @@ class WalArchive:
 
     def _comments(self) -> dict[str, str]:
         """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
-        vault, file = self.vaults[WAL], state.cache_dir() / WAL / f"{self.directory.name}.json"
+        vault, path = self.vaults[WAL], state.cache_dir() / WAL / f"{self.directory.name}.json"
+        file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
         pattern = re.compile(rf"{self.prefix(WAL)}[\w-]+")
-        cached = state.read_strings(file)
+        cached = file.read()
         for _ in range(3):
             try:
                 ids = {item.name: item.archive_id for item in vault.archives() if pattern.fullmatch(item.name)}
@@ -287,27 +297,32 @@ class WalArchive:
             cached |= {ids[name]: comment for name, comment in new.items()}
             if cached.keys() >= set(ids.values()):  # otherwise archives were merged in between
                 if new:
-                    state.write_durably(file, json.dumps({key: cached[key] for key in ids.values()}))
+                    file.write({key: cached[key] for key in ids.values()})
                 return {name: cached[key] for name, key in ids.items()}
         raise NoSuchPoint(f"vault {WAL}: archives keep disappearing", "check the vault: drkit verify")
 
     def open(self, record: WalRecord) -> AbstractContextManager[ChecksumReader]:
         """Open the data of a record. The reader reports its end only if the checksum matches."""
         vault, name = (record.base.vault, record.base.archive) if record.base else (WAL, record.name)
-        entry = SourceEntry(record.stream, WAL, vault, OK, archive=name, size=record.size, sha256=record.sha256)
+        entry = SourceEntry(
+            name=record.stream, kind=WAL, vault=vault, status=OK, archive=name, size=record.size, sha256=record.sha256
+        )
         return open_checked(self.vaults[vault], entry)
 
     def record_windows(self, windows: Sequence[RecoveryWindow]) -> None:
         """Record on this machine how far these windows reach, so that a later deletion is noticed."""
         for window in windows:
-            file = self.directory / "windows" / window.record.name
-            if (end := format_timestamp_ms(window.end)) > state.read_strings(file).get("end", ""):
-                state.write_durably(file, json.dumps({"stream": window.record.stream, "end": end}))
+            file = self._reach_file(window.record.name)
+            if (recorded := file.read()) is None or window.end > recorded.end:
+                file.write(_Reach(stream=window.record.stream, end=window.end))
+
+    def _reach_file(self, record: str) -> StateFile[_Reach | None]:
+        return StateFile(self.directory / "windows" / record, _Reach, default=None)
 
     def audit(self, now: datetime) -> tuple[WalListing, dict[str, str]]:
         """Return the listing without unusable base backups, and a message for each record that shows damage."""
         # Read first: WAL that is stored after the listing would look missing.
-        recorded = {file.name: state.read_strings(file) for file in self.directory.glob("windows/[!.]*")}
+        recorded = {file.name: self._reach_file(file.name).read() for file in self.directory.glob("windows/[!.]*")}
         listing = self.read()
         problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listing.untrusted.items()}
         bases = [(record, record.base) for records in listing.streams.values() for record in records if record.base]
@@ -324,12 +339,13 @@ class WalArchive:
             elif windows[record.name].has_gap:
                 end = format_timestamp(windows[record.name].end)
                 problems[record.name] = f"{record.stream}: the WAL has a gap after {end}"
-        for name, entry in recorded.items():
+        for name, reach in recorded.items():
             created = archive_names.point_time(name.removeprefix(self.prefix(WAL))) or now
-            end = format_timestamp_ms(windows[name].end) if name in windows else ""
-            if now - created < timedelta(days=self.days) and end < entry.get("end", ""):
-                problems.setdefault(name, f"{entry['stream']}: archives that reached {entry['end']} are missing")
-        accepted = state.read_strings(self.directory / "accepted.json")
+            is_needed = now - created < timedelta(days=self.days)
+            if reach and is_needed and (name not in windows or windows[name].end < reach.end):
+                end = format_timestamp_ms(reach.end)
+                problems.setdefault(name, f"{reach.stream}: archives that reached {end} are missing")
+        accepted = self.accepted_damage.read()
         return listing, {name: text for name, text in problems.items() if accepted.get(name) != text}
 
     def _existing_archives(self, bases: Sequence[BaseBackup]) -> set[str]:
@@ -341,7 +357,7 @@ class WalArchive:
                 names |= {base.archive for base in bases if base.vault == vault}
         return names
 
-    def accept(self, problems: Mapping[str, str]) -> None:
-        """Stop reporting these results of ``audit`` on this machine."""
-        file = self.directory / "accepted.json"
-        state.write_durably(file, json.dumps({**state.read_strings(file), **problems}))
+    @property
+    def accepted_damage(self) -> StateFile[dict[str, str]]:
+        """The results of ``audit`` that the user has accepted on this machine."""
+        return StateFile(self.directory / "accepted.json", dict[str, str], default={})

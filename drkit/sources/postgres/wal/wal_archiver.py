@@ -8,7 +8,6 @@ commands request a batch from that process through ``archive_now``.
 from __future__ import annotations
 
 import hashlib
-import json
 import math
 import queue
 import re
@@ -25,8 +24,11 @@ from typing import Any, NoReturn
 from drkit.common import process, state
 from drkit.common.config.sections import WAL
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, SourceFailed, SourceInterrupted, WrongKey
+from drkit.common.state_files import StateFile
 from drkit.common.streams import MemoryStream, PipeReader, TeeReader, background_stream
 from drkit.common.tar import read_tar
+from drkit.common.values import Value
+from drkit.common.waiting import poll
 from drkit.sources.postgres.client.database_access import LocalDumpProcess
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.replication import Connection, ServerProfile, SlotDropped, WalMark, WalPrimary
@@ -65,12 +67,24 @@ _MAX_MANIFEST_BYTES = 256 * 1024**2
 _SUMMARIZE_WAL_QUERY = "select from pg_settings where name = 'summarize_wal' and setting = 'on'"
 
 
+class BatchAttempt(Value):
+    """The outcome of an attempt to store a batch: its chain and mark, or an error."""
+
+    started: datetime | None = None
+    chain: str = ""
+    mark: WalMark | None = None
+    error: str = ""
+    hint: str = ""
+    slot_dropped: bool = False
+
+
 class WalSpool:
     """The WAL of one stream on this machine, in a directory for each chain."""
 
     def __init__(self, archive: WalArchive, stream: str) -> None:
         self._archive, self._stream = archive, stream
         self.directory = archive.directory / "streams" / archive_names.slug(stream)
+        self.last_attempt = StateFile(self.directory / "status.json", BatchAttempt, default=BatchAttempt())
         self.records: list[WalRecord] = []
         self.databases: dict[str, str] = {}
 
@@ -165,13 +179,6 @@ class WalSpool:
             self._archive.store(record, stream)
         self.records.append(record)
 
-    def status(self) -> dict[str, str]:
-        """Return the outcome of the last attempt: ``started``, and ``error`` and ``slot`` or ``chain`` and ``mark``."""
-        return state.read_strings(self.directory / "status.json")
-
-    def write_status(self, started: float, **outcome: str) -> None:
-        state.write_durably(self.directory / "status.json", json.dumps({"started": started, **outcome}))
-
 
 def _read_segment(data: Path | bytes) -> bytes:
     return data if isinstance(data, bytes) else data.read_bytes().rstrip(b"\0")
@@ -186,7 +193,7 @@ class WalArchiver:
         self._connection = ExitStack()
         self._running: tuple[WalPrimary, subprocess.Popen[bytes], process.TailReader] | None = None
         self._chain = self._broken_chain = ""
-        self._pending: list[tuple[float, WalMark]] = []
+        self._pending: list[tuple[datetime, WalMark]] = []
         """The marks that are not in the vault yet, with the local time just before each."""
 
     def close(self) -> None:
@@ -199,7 +206,7 @@ class WalArchiver:
         If the server is lost, what it has sent is stored before the error is raised. If the vault fails, the receiver
         keeps running.
         """
-        started = time.time()
+        started = datetime.now(UTC)
         try:
             try:
                 received = self._receive(started)
@@ -213,28 +220,36 @@ class WalArchiver:
             self._archive.reporter.warn(error.message)
             return False
         except DrkitError as error:
-            slot = {"slot": "dropped"} if isinstance(error, SlotDropped) else {}
-            self.spool.write_status(started, error=error.message, hint=error.hint, **slot)
+            failure = BatchAttempt(
+                started=started, error=error.message, hint=error.hint, slot_dropped=isinstance(error, SlotDropped)
+            )
+            self.spool.last_attempt.write(failure)
             raise
         del self._pending[: len(confirmed)]
         for at, mark in confirmed[-1:]:
-            self.spool.write_status(at, chain=self._chain, mark=mark.model_dump_json())
+            self.spool.last_attempt.write(BatchAttempt(started=at, chain=self._chain, mark=mark))
         return bool(confirmed)
 
     def wait(self, since: float, *, failed: bool) -> None:
         """Wait until the next batch is due or requested, or the receiver has exited."""
         request = self.spool.directory / "request"
-        deadline = time.monotonic() + _RETRY_SECONDS if failed else since + BATCH_SECONDS
-        while time.monotonic() < deadline and not request.exists():
-            if self._running and (self._running[1].poll() is not None or self._disk_is_full()):
-                break
-            process.pause(_POLL_SECONDS)
+
+        def is_due() -> bool:
+            return request.exists() or bool(
+                self._running and (self._running[1].poll() is not None or self._disk_is_full())
+            )
+
+        poll(
+            is_due,
+            seconds=_RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic(),
+            interval=_POLL_SECONDS,
+        )
         request.unlink(missing_ok=True)
 
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self.spool.directory).free < _MIN_FREE_BYTES
 
-    def _receive(self, started: float) -> int:
+    def _receive(self, started: datetime) -> int:
         """Write a mark, wait briefly for it to arrive, and return the position that is on disk."""
         if self._disk_is_full():
             self.close()
@@ -244,11 +259,12 @@ class WalArchiver:
             mark = primary.mark(session)
             self.spool.databases = self._stream.databases(session)
             self._pending.append((started, mark))
-            deadline = time.monotonic() + _CONFIRM_SECONDS
-            while ((received := primary.received_lsn(session)) or 0) < mark.lsn:
-                if receiver.poll() is not None or time.monotonic() > deadline:
-                    break
-                process.pause(_POLL_SECONDS)
+            received = poll(
+                lambda: primary.received_lsn(session),
+                until=lambda lsn: (lsn or 0) >= mark.lsn or receiver.poll() is not None,
+                seconds=_CONFIRM_SECONDS,
+                interval=_POLL_SECONDS,
+            )
         if receiver.poll() is None and received is not None:
             return received
         reason = process.tail(stderr.text()) or "it is not connected to the primary"
@@ -294,15 +310,12 @@ class WalArchiver:
 
 
 def _require_free_slot(primary: WalPrimary, session: Connection) -> None:
-    deadline = time.monotonic() + _CONFIRM_SECONDS
-    while primary.received_lsn(session) is not None:
-        if time.monotonic() > deadline:
-            raise SourceFailed(
-                f"{primary.label}: another client is using the replication slot {primary.slot}",
-                "run this command on the machine and as the user of drkit schedule run",
-                transient=True,
-            )
-        process.pause(_POLL_SECONDS)
+    if not poll(lambda: primary.received_lsn(session) is None, seconds=_CONFIRM_SECONDS, interval=_POLL_SECONDS):
+        raise SourceFailed(
+            f"{primary.label}: another client is using the replication slot {primary.slot}",
+            "run this command on the machine and as the user of drkit schedule run",
+            transient=True,
+        )
 
 
 def archive_now(archive: WalArchive, stream: WalStream) -> tuple[str, WalMark]:
@@ -314,27 +327,30 @@ def archive_now(archive: WalArchive, stream: WalStream) -> tuple[str, WalMark]:
                 process.check_interrupt()
 
     status = run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
-    if "error" in status:  # the owner may just have noticed a failover; it reconnects for the next batch
+    if status.mark is None:  # the owner may just have noticed a failover; it reconnects for the next batch
         status = run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
-    if "error" in status:
-        raise SourceFailed(status["error"], status["hint"], transient=True)
-    return status["chain"], WalMark.model_validate_json(status["mark"])
+    if status.mark is None:
+        raise SourceFailed(status.error, status.hint, transient=True)
+    return status.chain, status.mark
 
 
-def run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> dict[str, str]:
+def run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> BatchAttempt:
     """Run ``work`` as the spool's owner, or else have the owner attempt a batch. Return the status afterwards."""
-    since, deadline, requested = time.time(), time.monotonic() + seconds, False
-    while time.monotonic() < deadline:
+    since, requested = datetime.now(UTC), False
+
+    def outcome() -> BatchAttempt | None:
+        nonlocal requested
         with suppress(ClusterBusy), spool.lock():
             work()
-            return spool.status()
+            return spool.last_attempt.read()
         if not requested:
             (spool.directory / "request").touch()
             requested = True
-        status = spool.status()
-        if since <= float(status.get("started", 0)) <= time.time():
-            return status
-        process.pause(_POLL_SECONDS)
+        last = spool.last_attempt.read()
+        return last if last.started and since <= last.started <= datetime.now(UTC) else None
+
+    if attempt := poll(outcome, seconds=seconds, interval=_POLL_SECONDS):
+        return attempt
     raise SourceFailed(f"the WAL archiver stored nothing within {seconds:.0f} s", "see the log of drkit schedule run")
 
 
@@ -457,8 +473,8 @@ def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
     """Take a base backup as soon as a gap or a failover has left the new WAL without one."""
     spool, covered = WalSpool(archive, stream.name), ("", 0)
     while True:
-        status = spool.status()
-        current = (status["chain"], json.loads(status["mark"])["timeline"]) if "mark" in status else covered
+        status = spool.last_attempt.read()
+        current = (status.chain, status.mark.timeline) if status.mark else covered
         try:
             if current != covered:
                 back_up_stream(archive, stream)

@@ -1,33 +1,62 @@
-"""The status and retention of continuous archiving."""
+"""The archived WAL as the commands see it: its backup, status, verification and retention."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
-from drkit.common.progress import Reporter
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.wal_archiver import WalSpool
+from drkit.sources.postgres.wal.wal_archiver import WalSpool, back_up_stream
+from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.wal_verification import verify_archive
+from drkit.steps.continuous_archive import ContinuousStatus, StreamBackup
+from drkit.steps.finding_log import FindingLog
 from drkit.vault.points import archive_names
-from drkit.vault.site import Site
+from drkit.vault.points.catalog import Catalog
 
 MAX_LAG_SECONDS = 300
 
 
-@dataclass(frozen=True, kw_only=True)
-class ContinuousStatus:
-    """The periods to which a source can be recovered (RFC 3339, UTC), and the seconds since the last one ended."""
+@dataclass(frozen=True)
+class ContinuousWal:
+    """The ``ContinuousArchive`` of PostgreSQL."""
 
-    source: str
-    periods: tuple[tuple[str, str], ...] = ()
-    lag_seconds: int | None = None
-    problem: str = ""
+    archive: WalArchive
+    name: str = WAL
+
+    def back_up(self) -> dict[str, StreamBackup]:
+        results, reporter = {}, self.archive.reporter
+        for stream in configured_streams(self.archive.config):
+            try:
+                mark, base = back_up_stream(self.archive, stream)
+            except DrkitError as error:
+                reporter.warn(f"continuous archiving failed: {error.message_with_hint}")
+                results[stream.name] = StreamBackup(error=error.message)
+            else:
+                reporter.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")
+                results[stream.name] = StreamBackup(until=mark.time, base_backup=base is not None)
+        return results
+
+    def status(self, now: datetime) -> Sequence[ContinuousStatus]:
+        return continuous_status(self.archive, now)
+
+    def verify(self, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None:
+        verify_archive(self.archive, catalog, findings, now, deep=deep)
+
+    def expired(self, now: datetime, *, update_state: bool) -> dict[str, list[str]]:
+        return plan_pruning(self.archive, now, update_state=update_state)
+
+    def damage(self, now: datetime) -> dict[str, str]:
+        return self.archive.audit(now)[1]
+
+    def accept(self, damage: Mapping[str, str]) -> None:
+        self.archive.accepted_damage.write({**self.archive.accepted_damage.read(), **damage})
 
 
 def streams_with_source(listing: WalListing, source: str) -> list[str]:
@@ -41,8 +70,6 @@ def streams_with_source(listing: WalListing, source: str) -> list[str]:
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
     """Return the status of each source with ``continuous: true``."""
     sources = [source for entry in archive.config.wal_databases for source in source_names(entry)]
-    if not sources:
-        return ()
     try:
         listing, damage = archive.audit(now)
     except DrkitError as error:
@@ -53,11 +80,11 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
         windows = wal_archive.recovery_windows(listing.streams.get(stream, []))
         lag = min((max(0, round((now - window.end).total_seconds())) for window in windows), default=None)
         problems = [text for name, text in damage.items() if name in listing.untrusted or text.startswith(f"{stream}:")]
-        attempt, is_behind = WalSpool(archive, stream).status(), lag is None or lag > MAX_LAG_SECONDS
+        attempt, is_behind = WalSpool(archive, stream).last_attempt.read(), lag is None or lag > MAX_LAG_SECONDS
         if is_behind:
             problems.append("there is no base backup yet" if lag is None else f"the archived WAL is {lag} s behind")
-        if is_behind or "slot" in attempt:
-            problems.append(attempt.get("error", ""))
+        if is_behind or attempt.slot_dropped:
+            problems.append(attempt.error)
         periods, problem = (
             tuple(wal_archive.recoverable_periods(windows)),
             "; ".join(filter(None, dict.fromkeys(problems))),
@@ -66,32 +93,27 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
     return tuple(statuses)
 
 
-def plan_pruning(
-    archive: WalArchive, now: datetime, accepted: Collection[str], *, update_state: bool
-) -> dict[str, list[str]]:
+def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> dict[str, list[str]]:
     """Return the expired archives by vault, in the order in which to delete them.
 
     Args:
-        accepted: the values of ``--accept-missing``.
-        update_state: record the recovery periods and the accepted losses in the state directory.
+        update_state: record the recovery periods in the state directory.
 
     Raises:
-        VerificationFailed: archives are missing or forged, and ``wal`` is not in ``accepted``.
+        VerificationFailed: archives are missing or forged.
     """
     listing, damage = archive.audit(now)
-    if damage and WAL not in accepted:
+    if damage:
         raise VerificationFailed(
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
-            f"drkit runbook archives-missing; if you know the cause: drkit prune --accept-missing {WAL}",
+            f"drkit runbook archives-missing; if you know the cause: drkit accept-loss missing/{WAL}",
         )
-    cutoff = format_timestamp(now - timedelta(days=archive.days))
+    cutoff = now - timedelta(days=archive.days)
     expired = []
     for records in listing.streams.values():
         expired += wal_archive.expired_records(records, archive.days, now)
         if update_state:
             archive.record_windows(wal_archive.recovery_windows(records))
-    if update_state and damage:
-        archive.accept(damage)
     # Incremental backups first, then full ones, then their WAL: an interruption leaves no record without its data.
     expired.sort(key=lambda item: (item.base is None, not (item.base and item.base.parent)))
     plan = {WAL: [item.name for item in expired]}
@@ -105,16 +127,9 @@ def plan_pruning(
     return plan
 
 
-def _base_archives(archive: WalArchive, vault: str) -> Iterator[tuple[str, str]]:
+def _base_archives(archive: WalArchive, vault: str) -> Iterator[tuple[str, datetime]]:
     prefix = archive.prefix("base")
     with suppress(NoRepository):
         for item in archive.vaults[vault].archives():
             if item.name.startswith(prefix) and (created := archive_names.point_time(item.name.removeprefix(prefix))):
-                yield item.name, format_timestamp(created)
-
-
-def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousStatus, ...]:
-    """Return the recovery periods and the lag of each source with ``continuous: true``, as of now."""
-    if not site.config.wal_databases:
-        return ()
-    return continuous_status(WalArchive(site.config, site.vaults, reporter), SystemClock().now())
+                yield item.name, created

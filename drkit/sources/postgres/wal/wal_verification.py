@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
 
-from drkit.backup.verify_results import VerifyResults
 from drkit.cluster.sql.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import NoSuchPoint
@@ -31,6 +30,7 @@ from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.replication import WalMark
 from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
 from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.steps.finding_log import FindingLog
 from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
 
@@ -64,9 +64,7 @@ class _KnownRows:
     details: DumpDetails
 
 
-def verify_archive(
-    archive: WalArchive, catalog: Catalog, findings: VerifyResults, now: datetime, *, deep: bool
-) -> None:
+def verify_archive(archive: WalArchive, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None:
     """Check signatures and continuity, read the last day's archives, and with ``deep`` recover to a time in it."""
     listing, damage = archive.audit(now)
     with findings.collect("signatures and continuity of the WAL") as problems:

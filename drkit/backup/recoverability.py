@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import KW_ONLY, asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 from cronsim import CronSim, CronSimError
 
-from drkit.common.clock import parse_timestamp
 from drkit.common.config.model import Config
 from drkit.common.config.sections import SOURCE_GROUPS, source_matches, source_names
+from drkit.common.values import Timestamp, Value
+from drkit.sources.kinds import expected_sources, find_kind
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry
+from drkit.vault.points.descriptor import RESTORED, Descriptor, UncoveredVolume
 from drkit.vault.points.point import Point
-from drkit.vault.points.selection import ExpectedSources, backup_group
+from drkit.vault.points.selection import ExpectedSources
 
 _CLOCK_TOLERANCE = timedelta(days=1)
 """Real time catches up with a smaller clock error before it matters."""
@@ -39,14 +38,13 @@ _SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
 """A fixed start makes the result independent of the current time."""
 
 
-@dataclass(frozen=True)
-class SourceStatus:
+class SourceStatus(Value):
     """The backup status of one source.
 
     Attributes:
         point: the id of the point that a restore uses; see ``Point.restorable_sources``.
         age: the age of that backup in seconds, which is the current RPO.
-        verified_at: the time of the last verified restore (RFC 3339, UTC).
+        verified_at: the time of the last verified restore.
         vault: the source's first vault; empty if it was never backed up.
         result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
         size: the bytes read for that backup, of which ``added`` were new to the vault.
@@ -58,7 +56,7 @@ class SourceStatus:
     source: str
     point: str | None
     age: int | None
-    verified_at: str | None
+    verified_at: Timestamp | None
     kind: str = ""
     vault: str = ""
     result: str = ""
@@ -67,12 +65,14 @@ class SourceStatus:
     added: int = 0
     seconds: float | None = None
     copies: int = 0
-    _: KW_ONLY
     removed: bool = False
 
+    @property
+    def group(self) -> str:
+        return find_kind(self.kind).traits.group
 
-@dataclass(frozen=True)
-class Recoverability:
+
+class Recoverability(Value):
     """The backup status of all sources of a cluster."""
 
     cluster: str
@@ -80,11 +80,7 @@ class Recoverability:
     newest: str | None
     sources: tuple[SourceStatus, ...]
     problems: tuple[str, ...]
-    volumes: tuple[dict[str, Any], ...]
-    """The volumes that no source covers; see ``Descriptor.volumes``."""
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
+    volumes: tuple[UncoveredVolume, ...]
 
 
 def assess_recoverability(
@@ -92,9 +88,9 @@ def assess_recoverability(
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
-    ``descriptor`` is that of the newest point with manifests, if it can be read.
+    ``descriptor`` is that of ``Catalog.newest_cluster_point``, if it can be read.
     """
-    configured = selection.expected_sources(config)
+    configured = expected_sources(config)
     known = {source.name for point in catalog.points for source in point.summary.complete_sources}
     known |= {source.name for point in catalog.points[:1] for source in point.summary.sources}
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
@@ -111,19 +107,21 @@ def assess_recoverability(
         )
     newest_id = catalog.points[0].id if catalog.points else None
     return Recoverability(
-        config.cluster.name,
-        len(catalog.points),
-        newest_id,
-        tuple(_source_status(name, catalog.points, now, configured) for name in sorted(configured.names | known)),
-        tuple(problems),
-        descriptor.volumes if descriptor else (),
+        cluster=config.cluster.name,
+        points=len(catalog.points),
+        newest=newest_id,
+        sources=tuple(
+            _source_status(name, catalog.points, now, configured) for name in sorted(configured.names | known)
+        ),
+        problems=tuple(problems),
+        volumes=descriptor.volumes if descriptor else (),
     )
 
 
 def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[str]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
     newest = [
-        next((point for point in points if _has_group(point, source_group)), None) for source_group in SOURCE_GROUPS
+        next((point for point in points if point.has_group(source_group)), None) for source_group in SOURCE_GROUPS
     ]
     for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
         if not latest.complete:
@@ -132,42 +130,33 @@ def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[str]:
             yield f"the newest recovery point {latest.id} {INCOMPLETE} in vault {', '.join(latest.incomplete_in)}"
 
 
-def _has_group(point: Point, name: str) -> bool:
-    return any(backup_group(source.kind) == name for source in point.summary.sources)
-
-
 def _source_status(name: str, points: Sequence[Point], now: datetime, configured: ExpectedSources) -> SourceStatus:
     attempt = next((source for point in points for source in point.sources if source.name == name), None)
     usable = [(point, source) for point in points for source in point.restorable_sources if source.name == name]
     entries = (source for point in points for source in point.summary.sources if source.name == name)
     vault = next((source.vault for source in entries), "")
     if not usable:
-        missing = SourceStatus(name, None, None, None, name.partition("/")[0], vault)
-        return missing if attempt is None else replace(missing, result=attempt.status, error=attempt.error)
+        missing = SourceStatus(
+            source=name, point=None, age=None, verified_at=None, kind=name.partition("/")[0], vault=vault
+        )
+        return missing if attempt is None else missing.replace(result=attempt.status, error=attempt.error)
     newest, entry = usable[0]
     verified_at = next((at for point, _ in usable if (at := point.verification_times(RESTORED).get(name))), None)
     return SourceStatus(
-        name,
-        newest.id,
-        round((now - newest.created).total_seconds()),
-        verified_at,
-        entry.kind,
-        vault,
+        source=name,
+        point=newest.id,
+        age=round((now - newest.created).total_seconds()),
+        verified_at=verified_at,
+        kind=entry.kind,
+        vault=vault,
         size=entry.size,
         added=entry.added,
-        seconds=_duration(entry),
+        seconds=(entry.ended - entry.started).total_seconds() if entry.started and entry.ended else None,
         copies=sum(source.ok for _, source in usable),
-        removed=selection.is_removed(name, entry.kind, points, configured),
+        removed=selection.is_removed(entry, points, configured),
         result=(attempt or entry).status,
         error=(attempt or entry).error,
     )
-
-
-def _duration(entry: SourceEntry) -> float | None:
-    try:
-        return (parse_timestamp(entry.ended) - parse_timestamp(entry.started)).total_seconds()
-    except ValueError:
-        return None
 
 
 def longest_interval(schedule: str) -> float | None:

@@ -1,0 +1,57 @@
+"""What a kind archives between backups, such as the WAL of PostgreSQL. It belongs to no recovery point."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Protocol
+
+from drkit.common.values import Timestamp, Value
+from drkit.steps.finding_log import FindingLog
+from drkit.vault.points.catalog import Catalog
+
+
+class ContinuousStatus(Value):
+    """The periods to which a source can be recovered, and the seconds since the last one ended."""
+
+    source: str
+    periods: tuple[tuple[Timestamp, Timestamp], ...] = ()
+    lag_seconds: int | None = None
+    problem: str = ""
+
+
+class StreamBackup(Value):
+    """How far a server can be recovered after a backup, or why archiving failed."""
+
+    until: Timestamp | None = None
+    base_backup: bool = False
+    error: str = ""
+
+
+class ContinuousArchive(Protocol):
+    """The part that a continuous archive has in ``backup``, ``status``, ``verify``, ``prune`` and ``accept-loss``."""
+
+    @property
+    def name(self) -> str:
+        """The name by which the user accepts its damage."""
+        ...
+
+    def back_up(self) -> Mapping[str, StreamBackup]:
+        """Archive everything up to now, and return the outcome by server."""
+        ...
+
+    def status(self, now: datetime) -> Sequence[ContinuousStatus]: ...
+
+    def verify(self, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None: ...
+
+    def expired(self, now: datetime, *, update_state: bool) -> Mapping[str, Sequence[str]]:
+        """Return the archives to delete, in order, by vault. Raise ``VerificationFailed`` if there is damage."""
+        ...
+
+    def damage(self, now: datetime) -> Mapping[str, str]:
+        """Return a message for each archive that is missing or forged, unless the user has accepted that."""
+        ...
+
+    def accept(self, damage: Mapping[str, str]) -> None:
+        """Stop reporting this damage on this machine."""
+        ...
