@@ -9,8 +9,7 @@ import shlex
 import subprocess
 import sys
 import threading
-import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import gettempdir
 from urllib.parse import urlsplit
@@ -18,6 +17,7 @@ from urllib.parse import urlsplit
 from drkit.common import process
 from drkit.common.config.sections import VaultSsh
 from drkit.common.state import workspace
+from drkit.common.waiting import poll
 from drkit.vault import borg_command, ssh_wrapper
 from drkit.vault.borg_create import SshDelay
 
@@ -93,10 +93,13 @@ class Multiplexer:
         fcntl.flock(connecting, fcntl.LOCK_EX)
 
         def unlock_when_done() -> None:
-            deadline = time.monotonic() + borg_command.CONNECT_SECONDS
-            with connecting:
-                while not socket.exists() and master.poll() is None and time.monotonic() < deadline:
-                    time.sleep(0.005)  # the socket is the only sign that ssh is ready
+            # The socket is the only sign that ssh is ready. The main thread reports a shutdown.
+            with connecting, suppress(KeyboardInterrupt):
+                poll(
+                    lambda: socket.exists() or master.poll() is not None,
+                    seconds=borg_command.CONNECT_SECONDS,
+                    interval=0.005,
+                )
 
         threading.Thread(target=unlock_when_done, name="connect", daemon=True).start()
 

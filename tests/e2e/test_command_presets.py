@@ -20,7 +20,8 @@ import pytest
 
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.restore.plan.rebuild_spec import MANIFESTS
-from drkit.sources.commands.presets import count_records
+from drkit.sources.commands.dump_readers import count_records
+from drkit.sources.commands.presets import find_preset
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
 from drkit_lab.ports import free_port
@@ -75,7 +76,7 @@ def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
     with pod.vault.open("archive") as reader:
         dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
     with pytest.raises(VerificationFailed):
-        count_records(preset, io.BytesIO(dump[: len(dump) // 2]))
+        count_records(find_preset(preset).read, io.BytesIO(dump[: len(dump) // 2]))
 
 
 def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:

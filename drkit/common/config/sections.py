@@ -277,8 +277,8 @@ class CommandSourceConfig(Model):
     """Distinguishes several dumps of one workload."""
     container: str | None = None
     """The container that runs the commands, if the pod has several."""
-    preset: Literal["mariadb", "mysql", "mongodb", "redis", "valkey", "sqlite"] | None = None
-    """Built-in dump and restore commands, instead of ``commands``."""
+    preset: str | None = None
+    """The name of built-in dump and restore commands, such as ``mariadb`` or ``sqlite``, instead of ``commands``."""
     path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
     """The SQLite file in the container."""
     commands: CustomCommands | None = None

@@ -13,7 +13,8 @@ from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import FilteredStream
 from drkit.sources.commands.details import CommandDetails
-from drkit.sources.commands.presets import OPLOG, PRESETS
+from drkit.sources.commands.dump_readers import OPLOG
+from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.volumes.volume_claims import Claim
 from drkit.steps.source import SourceStream
@@ -27,6 +28,9 @@ class CommandSource:
     api: KubeClient
     kind: str = "command"
 
+    def __post_init__(self) -> None:
+        find_preset(self.entry.preset)  # a mistake in drkit.yaml stops the backup before it starts
+
     @property
     def name(self) -> str:
         return self.entry.source
@@ -37,7 +41,7 @@ class CommandSource:
 
     @property
     def file_name(self) -> str:
-        return PRESETS[self.entry.preset].file_name
+        return find_preset(self.entry.preset).file_name
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:

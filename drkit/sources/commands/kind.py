@@ -46,15 +46,16 @@ class Commands(SourceKind[CommandDetails]):
         return {dump.unit: dump.counts, "bytes": {"": entry.size}}
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        from drkit.sources.commands.presets import PRESETS, count_records
+        from drkit.sources.commands.dump_readers import count_records
+        from drkit.sources.commands.presets import find_preset
 
         dump = self.details.of(call.entry)
-        preset = PRESETS[dump.settings.preset]
+        preset = find_preset(dump.settings.preset)
         with call.open() as reader:
-            found = count_records(preset.name, reader)
-        if preset.name != "sqlite":
+            found = count_records(preset.read, reader)
+        if not preset.read_is_restore:
             call.reporter.note(f"{call.entry.name}: the dump was read, but not loaded into a server")
-        expected = {} if preset.name == "redis" else dump.counts
+        expected = {} if preset.count_in_server else dump.counts
         problems = [
             f"{table}: found {found.get(table)}, expected {count}"
             for table, count in expected.items()

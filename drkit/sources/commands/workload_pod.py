@@ -17,10 +17,10 @@ from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
-from drkit.sources.commands import presets
+from drkit.sources.commands import dump_readers
 from drkit.sources.commands.command_output import public_command_output
 from drkit.sources.commands.details import CommandDetails
-from drkit.sources.commands.presets import PRESETS, Preset, preset_for_image
+from drkit.sources.commands.presets import PRESETS, Preset, find_preset, preset_for_image
 from drkit.sources.volumes.volume_claims import pod_claims
 
 _BLOCK = 256 * 1024
@@ -57,7 +57,7 @@ def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPo
         containers = [container for container in containers if container["name"] == entry.container]
     if not containers:
         raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}")
-    preset = PRESETS[entry.preset]
+    preset = find_preset(entry.preset)
     servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
     return WorkloadPod(api, entry, pod, (servers or containers)[0])
 
@@ -92,7 +92,7 @@ class WorkloadPod:
 
     @property
     def preset(self) -> Preset:
-        return PRESETS[self.entry.preset]
+        return find_preset(self.entry.preset)
 
     def data_volumes(self) -> set[str]:
         """Return the names of the pod's volumes that may hold the dumped data."""
@@ -138,20 +138,20 @@ class WorkloadPod:
     @contextmanager
     def dump(self) -> Iterator[FilteredStream]:
         """Stream a dump. Its details are ``counts``, the records by table, and ``bytes``."""
-        keys = presets.count_redis_keys(self.probe()) if self.preset.name == "redis" else {}
+        keys = self.preset.count_in_server(self.probe()) if self.preset.count_in_server else {}
         with self._execute(self.preset.command("backup", *self._arguments())) as running:
 
             def copy(write: Write) -> dict[str, Any]:
                 reader = TeeReader(PipeReader(running.fileno()), write)
-                return {"counts": keys | presets.count_records(self.preset.name, reader), "bytes": reader.size}
+                return {"counts": keys | dump_readers.count_records(self.preset.read, reader), "bytes": reader.size}
 
             with background_stream(copy, running.abort, lambda: _finish(running)) as stream:
                 yield stream
 
     def count(self) -> Mapping[str, int]:
         """Return the records by table, as a backup would count them now."""
-        if self.preset.name == "redis":
-            return presets.count_redis_keys(self.probe())
+        if self.preset.count_in_server:
+            return self.preset.count_in_server(self.probe())
         with self.dump() as stream:
             _drain(stream)
             stream.finish()

@@ -11,7 +11,6 @@ import json
 import os
 import re
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -21,10 +20,10 @@ from typing import Any, Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
 from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
-from drkit.common import process
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
 from drkit.common.tar import TarEntry, TarWriter
+from drkit.common.waiting import poll
 from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects.details import ExportDetails, ExportedKind
 from drkit.sources.objects.spool import Spool, SpooledItem
@@ -291,18 +290,17 @@ class ManifestExport:
     def _wait_for_server(self) -> None:
         """Wait for a restarting API server. After a timeout, the remaining kinds fail without a request."""
         with self._outage_lock:
-            deadline = time.monotonic() + _RESTART_SECONDS
-            while self._outage is None:
-                self._check_canceled()
-                try:
-                    self._api.get("/version")
-                except SourceFailed as error:
-                    if time.monotonic() > deadline:
-                        self._outage = error
-                    else:
-                        process.pause(_POLL_SECONDS)
-                else:
-                    return
+            self._outage = self._outage or poll(
+                self._probe_server, until=lambda error: error is None, seconds=_RESTART_SECONDS, interval=_POLL_SECONDS
+            )
+
+    def _probe_server(self) -> SourceFailed | None:
+        self._check_canceled()
+        try:
+            self._api.get("/version")
+        except SourceFailed as error:
+            return error
+        return None
 
     def _check_canceled(self) -> None:
         if self._canceled.is_set():

@@ -6,7 +6,6 @@ and a failover. Restores leave it out.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 
@@ -14,6 +13,7 @@ from drkit.cluster import cnpg
 from drkit.cluster.sql.sql_session import SqlSession, StatementFailed, quote_identifier
 from drkit.common import process, shutdown
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
+from drkit.common.waiting import poll
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
@@ -158,11 +158,8 @@ def _disconnect(source: _Database, session: SqlSession) -> None:
     """End the sessions that have the old setting. An ending session also reports its statistics."""
     pids = ", ".join(str(int(pid)) for (pid,) in session.execute(_CLIENTS_QUERY)) or "0"
     terminate = f"select pg_terminate_backend(pid) from pg_stat_activity where pid in ({pids})"  # noqa: S608 - numbers
-    deadline = time.monotonic() + _DISCONNECT_SECONDS
-    while session.execute(terminate).fetchall():
-        if time.monotonic() > deadline:
-            raise SourceFailed(f"{source.name}: timed out waiting for client sessions to end", "see pg_stat_activity")
-        process.pause(0.2)
+    if not poll(lambda: not session.execute(terminate).fetchall(), seconds=_DISCONNECT_SECONDS, interval=0.2):
+        raise SourceFailed(f"{source.name}: timed out waiting for client sessions to end", "see pg_stat_activity")
 
 
 def _disconnect_and_count(source: _Database, session: SqlSession) -> tuple[int, int]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import re
 import secrets
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.common import process
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
+from drkit.common.waiting import poll
 from drkit.vault.points.descriptor import UncoveredVolume
 
 CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
@@ -394,12 +394,12 @@ class ClaimAccess:
                 ) from error
 
     def _wait_for_mount(self, name: str, claim: Object, *, writable: bool) -> VolumeDirectory:
-        deadline = time.monotonic() + _MOUNT_SECONDS
-        while time.monotonic() < deadline:
+        def find_mount() -> VolumeDirectory | None:
             pods = [pod for pod in self._pods() if fields.name(pod) == name and fields.text(pod, "spec", "nodeName")]
-            if directory := self._find_mount(pods, claim, writable=writable):
-                return directory
-            process.pause(_POLL_SECONDS)
+            return self._find_mount(pods, claim, writable=writable)
+
+        if directory := poll(find_mount, seconds=_MOUNT_SECONDS, interval=_POLL_SECONDS):
+            return directory
         raise SourceFailed(
             f"the volume of {self} was not mounted within {_MOUNT_SECONDS:.0f} s",
             f"check the events: kubectl get events -n {self.claim[0]} --field-selector involvedObject.name={name}",

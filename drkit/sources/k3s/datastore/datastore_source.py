@@ -13,9 +13,9 @@ from typing import Any
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore, inspect_server
 from drkit.cluster.nodes.node import Node
-from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
+from drkit.common.waiting import poll
 from drkit.sources.k3s.datastore.bbolt import DatabaseInput
 from drkit.sources.k3s.datastore.embedded_datastores import (
     NOT_HEALTHY,
@@ -79,11 +79,16 @@ class DatastoreSource:
             SourceFailed: every server failed. The message lists the reasons.
         """
         started = time.monotonic()
+
+        def is_final(result: SourceStream | ServerFailures) -> bool:
+            return not isinstance(result, ServerFailures) or time.monotonic() - started >= result.retry_seconds
+
         with ExitStack() as stack:
-            while isinstance(result := self._try_servers(stack), ServerFailures):
-                if time.monotonic() - started >= result.retry_seconds:
-                    raise SourceFailed("\n".join(result.messages), "check the logs on the servers: journalctl -u k3s")
-                process.pause(_RETRY_SECONDS)
+            result = poll(
+                lambda: self._try_servers(stack), until=is_final, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
+            )
+            if isinstance(result, ServerFailures):
+                raise SourceFailed("\n".join(result.messages), "check the logs on the servers: journalctl -u k3s")
             yield result
 
     def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:

@@ -7,13 +7,13 @@ import os
 import pwd
 import re
 import subprocess
-import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.waiting import poll
 from drkit.sources.postgres.details import DumpDetails
 
 _BIN_DIR_PATTERNS = (
@@ -125,15 +125,18 @@ def wait_until_ready(dsn: Dsn, server: subprocess.Popen[bytes], log: Path) -> No
     """
     import psycopg  # noqa: PLC0415 - slow import
 
-    deadline = time.monotonic() + START_SECONDS
-    while True:
+    def connection_error() -> Exception | None:  # a successful connection is the only sign of readiness
         try:
             dsn.connect().close()
         except psycopg.OperationalError as error:
-            if server.poll() is not None or time.monotonic() > deadline:
-                raise DrkitError(
-                    f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}"
-                ) from error
-            time.sleep(0.05)  # a successful connection is the only sign of readiness
-        else:
-            return
+            return error
+        return None
+
+    last = poll(
+        connection_error,
+        until=lambda error: error is None or server.poll() is not None,
+        seconds=START_SECONDS,
+        interval=0.05,
+    )
+    if last is not None:
+        raise DrkitError(f"PostgreSQL did not start\n{process.tail(log.read_text(errors='replace'))}") from last

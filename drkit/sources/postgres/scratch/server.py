@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,6 +13,7 @@ from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
+from drkit.common.waiting import poll
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"
@@ -157,17 +157,23 @@ class ScratchSeed:
         from psycopg import conninfo, pq  # noqa: PLC0415 - slow to import
 
         address = conninfo.make_conninfo(host=str(sockets), port=5432, connect_timeout=10, require_auth="none")
-        deadline = time.monotonic() + _RECOVERY_SECONDS
-        while running.poll() is None and time.monotonic() < deadline:
+
+        def is_ready() -> bool | None:
+            """Return None while the server may still become ready."""
+            nonlocal scratch
+            if running.poll() is not None:
+                return False
             if scratch.directory != sockets:
                 # The server needs the path until it has set the socket's mode.
                 if "listening on Unix socket" in _read_log(log, 0):
                     scratch = scratch.move_socket(sockets)
-            elif (sockets / SOCKET).is_symlink():
-                break
-            elif pq.PGconn.ping(address.encode()) == pq.Ping.OK:
-                return replace(scratch, user=self.superuser)
-            process.pause(0.05)
+                return None
+            if (sockets / SOCKET).is_symlink():
+                return False
+            return True if pq.PGconn.ping(address.encode()) == pq.Ping.OK else None
+
+        if poll(is_ready, until=lambda ready: ready is not None, seconds=_RECOVERY_SECONDS, interval=0.05):
+            return replace(scratch, user=self.superuser)
         lines = _read_log(log, max(0, log.stat().st_size - _LOG_BYTES)).splitlines()
         reason = "\n".join(line for line in lines if "the database system is" not in line and "DETAIL" not in line)
         raise VerificationFailed(

@@ -1,0 +1,155 @@
+"""The readers that check each format of dump and count its records. Dumps are untrusted input."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import gettempdir
+from typing import Any
+
+from drkit.common.errors import VerificationFailed
+from drkit.common.sqlite_sandbox import count_sqlite_rows
+from drkit.common.tar import TarInput
+
+DumpFormat = Callable[[io.BufferedReader], dict[str, int]]
+"""Returns the records by table, or raises ``VerificationFailed``."""
+
+OPLOG = ".oplog"
+"""The collection of a MongoDB archive that holds the writes from the time of the dump."""
+_BLOCK = 1024 * 1024
+_MAX_TABLES, _MAX_NAME = 20_000, 255
+_MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
+_IDENTIFIER = rb"`(?:[^`]|``)++`"
+_INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
+_NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
+
+
+class _RawReader(io.RawIOBase):
+    def __init__(self, source: TarInput) -> None:
+        self._source = source
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        block = self._source.read(len(buffer))
+        buffer[: len(block)] = block
+        return len(block)
+
+
+def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
+    """Read a dump to its end and return the records by table. Redis and custom dumps have no tables.
+
+    Raises:
+        VerificationFailed: the dump is empty, truncated or damaged.
+    """
+    dump: io.BufferedReader = io.BufferedReader(_RawReader(source), _BLOCK)
+    try:
+        if not dump.peek(1):
+            raise VerificationFailed("the dump is empty")
+        return read(dump)
+    finally:
+        while dump.read(_BLOCK):  # the producer reports its exit status only after its output
+            pass
+
+
+def _add_table(counts: dict[str, int], name: bytes) -> str:
+    if len(counts) > _MAX_TABLES:
+        raise VerificationFailed(f"the dump has more than {_MAX_TABLES} tables", "use commands instead of a preset")
+    table = name[:_MAX_NAME].decode(errors="replace")
+    counts.setdefault(table, 0)
+    return table
+
+
+def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
+    """Count the rows of the INSERT statements."""
+    counts: dict[str, int] = {}
+    database, table, last = b"", "", b""
+    while line := dump.readline(_BLOCK):
+        last = line
+        if table and (insert := _INSERT.match(line)):
+            counts[table] += _count_rows(line[insert.end() :], dump)
+        elif match := re.fullmatch(rb"USE `(.+)`;\n", line):
+            database = match[1]
+        elif match := re.fullmatch(rb"LOCK TABLES `(.+)` WRITE;\n", line):
+            table = _add_table(counts, database + b"." + match[1])
+        elif line == b"UNLOCK TABLES;\n":
+            table = ""
+    if last != b"-- end of dump\n":
+        raise VerificationFailed("the SQL dump is truncated")
+    return counts
+
+
+def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
+    """Count the opening parentheses outside of strings, up to the end of an INSERT statement."""
+    rows, in_string, escape = 0, 0, b""
+    while text:
+        plain = (escape + text).replace(b"\\\\", b"").replace(b"\\'", b"")
+        parts = plain.split(b"'")
+        outside = b"".join(parts[in_string::2])
+        rows += outside.count(b"(")
+        if b";" in outside:
+            break
+        in_string = (in_string + len(parts) - 1) % 2
+        escape = b"\\" if plain.endswith(b"\\") else b""
+        text = dump.readline(_BLOCK)
+    return rows
+
+
+def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
+    """Read a prelude, then blocks of documents (github.com/mongodb/mongo-tools, common/archive/spec.md)."""
+    if dump.read(4) != b"\x6d\xe2\x99\x81":
+        raise VerificationFailed("not a mongodump archive")
+    while _next_document(dump):
+        pass
+    counts: dict[str, int] = {}
+    finished = set()
+    while dump.peek(1):
+        header = _NAMESPACE.match(_next_document(dump))
+        if header is None:
+            raise VerificationFailed("the mongodump archive has an invalid block")
+        collection = _add_table(counts, header[1] + b"." + header[2])
+        if header[3] == b"\1":
+            finished.add(collection)
+        while _next_document(dump):
+            counts[collection] += 1
+    if not counts or finished != counts.keys():
+        raise VerificationFailed("the mongodump archive is truncated")
+    return {name: count for name, count in counts.items() if not name.startswith(("admin.system.", "config."))}
+
+
+def _next_document(dump: io.BufferedReader) -> bytes:
+    """Return a BSON document without its length, or no bytes at the end of a block."""
+    prefix = dump.read(4)
+    if prefix == b"\xff\xff\xff\xff":
+        return b""
+    size = int.from_bytes(prefix, "little") - 4
+    if not 0 < size <= _MAX_DOCUMENT_BYTES or len(document := dump.read(size)) != size:
+        raise VerificationFailed("the mongodump archive is truncated")
+    return document
+
+
+def read_redis(dump: io.BufferedReader) -> dict[str, int]:
+    """Check the first and the last bytes of an RDB snapshot."""
+    magic, tail = dump.read(6), b""
+    while block := dump.read(_BLOCK):
+        tail = (tail + block)[-9:]  # the end marker and a checksum
+    if not (magic.startswith((b"REDIS", b"VALKEY")) and tail.startswith(b"\xff")):
+        raise VerificationFailed("not an RDB snapshot, or a truncated one")
+    return {}
+
+
+def count_redis_keys(keyspace: bytes) -> dict[str, int]:
+    """Return the number of keys that never expire in each database, from ``INFO keyspace``."""
+    rows = re.findall(rb"^(db\d{1,9}):keys=(\d{1,18}),expires=(\d{1,18})", keyspace, re.MULTILINE)
+    return {name.decode(): int(keys) - int(expiring) for name, keys, expiring in rows if keys != expiring}
+
+
+def read_sqlite(dump: io.BufferedReader) -> dict[str, int]:
+    """Open the database in a sandbox, and count its rows."""
+    counts: dict[str, int] = {}
+    for name, rows in count_sqlite_rows(dump, Path(gettempdir())).items():
+        counts[_add_table(counts, name.encode(errors="replace"))] += rows
+    return counts
