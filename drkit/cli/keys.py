@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -18,11 +18,8 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_vaults
+from drkit.common.clock import format_timestamp
 from drkit.common.text_format import printable
-
-if TYPE_CHECKING:
-    from drkit.backup.escrow.export_bundle import EscrowComparison
-
 
 _BUNDLE_OPTION = typer.Option(
     "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."
@@ -75,7 +72,7 @@ def export(
         to = export_bundle.default_bundle_path(config)
     result = export_bundle.export_escrow(config, file, to, paper_copy, SystemClock().now())
     if as_json:
-        show_json(result.as_json())
+        show_json(result)
     else:
         lines = [f"written: {printable(str(path))}" for path in (result.bundle, result.printable) if path is not None]
         lines += [f"items: {len(result.items)}, recipients: {len(result.recipients)}", f"SHA-256: {result.sha256}"]
@@ -105,63 +102,26 @@ def check(
 
     Without --identity, only check that the last export is up to date.
     """
-    from drkit.backup.escrow import export_bundle
-    from drkit.backup.escrow.open_bundle import decrypt_bundle, verify_bundle
-    from drkit.common.config.loader import read_config_text
-    from drkit.common.errors import UsageError
+    from drkit.backup.escrow.check_bundle import check_last_export, last_bundle_file, verify_bundle
     from drkit.vault.site import read_own_config
 
     if identity is None:
-        config, file = read_own_config(config_file)
-        _report_escrow_status(export_bundle.compare_escrow(config, read_config_text(file)), bundle, as_json=as_json)
+        current = check_last_export(*read_own_config(config_file), bundle)
+        if as_json:
+            show_json(current)
+        else:
+            print_line(f"escrow: {printable(current.message)}")
+            print_line("decryption was not tested; run: drkit keys check --identity FILE")
         return
-    if bundle is None:
-        last = export_bundle.read_export_record(read_own_config(config_file)[0].cluster.name)
-        if last is None:
-            raise UsageError("no export is recorded on this machine", "specify the bundle: --bundle FILE")
-        bundle = Path(last.file)
-    contents = decrypt_bundle(bundle, identity)
-    results, missing = verify_bundle(contents), contents.manifest.get("missing", [])
+    verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), identity)
     if as_json:
-        show_json(
-            {
-                "ok": True,
-                "created": contents.manifest.get("created"),
-                "vaults": [result.as_json() for result in results],
-                "missing": missing,
-            }
-        )
+        show_json(verified)
         return
-    print_line(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
-    for result in results:
+    print_line(f"decrypted the bundle created at {format_timestamp(verified.created)}")
+    for result in verified.vaults:
         point = f" ({result.point})" if result.point else ""
-        print_lines([printable(f"vault {result.vault}: {result.message}{point}")])
-    print_lines(_describe_missing(item["name"], item["reason"]) for item in missing)
-
-
-def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_json: bool) -> None:
-    import hashlib
-
-    from drkit.backup.escrow.open_bundle import read_encrypted_bundle
-    from drkit.common.errors import VerificationFailed
-
-    if (
-        bundle is not None
-        and status.last
-        and hashlib.sha256(read_encrypted_bundle(bundle)).hexdigest() != status.last.sha256
-    ):
-        raise VerificationFailed(
-            f"{bundle} is not the last export, which was created at {status.last.created}",
-            "to verify its contents, add --identity FILE",
-        )
-    if not status.ok:
-        raise VerificationFailed(status.message, status.hint)
-    if as_json:
-        assert status.last is not None  # noqa: S101 - implied by ok
-        show_json({"ok": True, "created": status.last.created, "file": status.last.file, "sha256": status.last.sha256})
-        return
-    print_line(f"escrow: {printable(status.message)}")
-    print_line("decryption was not tested; run: drkit keys check --identity FILE")
+        print_line(printable(f"vault {result.vault}: {result.message}{point}"))
+    print_lines(_describe_missing(item.name, item.reason) for item in verified.missing)
 
 
 @handle_errors
@@ -181,22 +141,13 @@ def open_(
     This is the first step of a recovery on a new machine. The files are written unencrypted.
     """
     from drkit.backup.escrow.bundle import README
-    from drkit.backup.escrow.open_bundle import configured_commands, decrypt_bundle, extract_bundle
+    from drkit.backup.escrow.open_bundle import open_escrow
 
-    contents = decrypt_bundle(bundle, identity)
-    commands = configured_commands(contents)
-    extract_bundle(contents, into)
+    opened = open_escrow(bundle, identity, into)
     if as_json:
-        show_json(
-            {
-                "directory": str(into),
-                "files": sorted(contents.files),
-                "created": contents.manifest.get("created"),
-                "runs": commands,
-            }
-        )
+        show_json(opened)
         return
-    for command in commands:
+    for command in opened.runs:
         print_line(f"check that you trust what the bundle runs: {printable(command)}")
     print_line(f"written, unencrypted: {printable(str(into))}")
     print_line(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
@@ -242,26 +193,14 @@ def delegate(
 
     The key can sign only database backups.
     """
+    from drkit.backup.escrow.delegate_key import delegate_key
     from drkit.common.config.loader import find_config, load_config
-    from drkit.common.errors import ConfigurationError, UsageError, WrongKey
-    from drkit.common.state import write_durably
-    from drkit.vault.points.signing import existing_signer
 
-    if to.exists():
-        raise UsageError(f"cannot create {to}: the file exists", "name another file with --to")
-    signer = existing_signer(load_config(find_config(config_file)))
-    if signer is None:
-        raise WrongKey("cannot delegate: signing key not found", "the first drkit backup creates it")
-    from drkit.sources.kinds import database_kinds
-
-    try:
-        write_durably(to, signer.delegate(database_kinds()))
-    except OSError as error:
-        raise ConfigurationError(f"cannot write {to}: {error.strerror}", "name another file with --to") from error
+    key = delegate_key(load_config(find_config(config_file)), to)
     if as_json:
-        show_json({"written": str(to), "issuer": signer.public})
-        return
-    print_line(f"written: {printable(str(to))}; valid wherever {signer.public} is trusted")
+        show_json(key)
+    else:
+        print_line(f"written: {printable(str(to))}; valid wherever {key.issuer} is trusted")
 
 
 @handle_errors
@@ -275,7 +214,7 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
 
     rotation = replace_signing_key(find_config(config_file), reporter())
     if as_json:
-        show_json({"old": rotation.old, "new": rotation.new})
+        show_json(rotation)
         return
     print_line(
         f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones"

@@ -110,6 +110,10 @@ class SourceKind(Generic[D]):
         """Return the content whose shrinkage is reported. Without any unit, the kind is not watched."""
         return {}
 
+    def read_cluster_token(self, entry: SourceEntry, vaults: Mapping[str, Vault]) -> str:
+        """Return the token of k3s for the escrow bundle, if the source holds it."""
+        return ""
+
     # Verification
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:

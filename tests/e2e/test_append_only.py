@@ -74,7 +74,7 @@ class AppendOnlySite:
 
     def run_block(self, text: str, last: int, status: int) -> str:
         """Run a runbook block with ``$REPO`` and ``$LAST``, the last good transaction, set."""
-        env = {**self.site.env(), "REPO": str(self.repository), "LAST": str(last)}
+        env = {**self.site.env(), "REPO": str(self.repository), "LAST": str(last), "CLUSTER": "shop"}
         env["PATH"] = f"{Path(BORG).parent}:{env['PATH']}"
         result = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", text],

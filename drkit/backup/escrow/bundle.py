@@ -12,15 +12,17 @@ import json
 import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import KW_ONLY, asdict, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 import pyrage
 
+from drkit import __version__
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.common.redaction import register_secret
 from drkit.common.tar import EntryType, TarEntry, TarWriter, read_tar
+from drkit.common.values import Timestamp, Value, to_document
 
 FORMAT = 1
 CONFIG = "drkit.yaml"
@@ -61,16 +63,14 @@ class EscrowItem:
     fingerprint_input: bytes = field(default=b"", repr=False)
 
 
-@dataclass(frozen=True)
-class MissingItem:
+class MissingItem(Value):
     """An item that could not be included, with the reason."""
 
     name: str
     reason: str
 
 
-@dataclass(frozen=True)
-class EscrowedVault:
+class EscrowedVault(Value):
     """A vault at export time. ``repository_id`` and ``encryption`` are empty if it has no repository yet."""
 
     name: str
@@ -95,7 +95,7 @@ class KeyMaterial:
         """Return a copy with only the essential items."""
         essential = tuple(item for item in self.items if item.essential)
         omitted = tuple(
-            MissingItem(item.name, "not essential: omitted from the paper copy")
+            MissingItem(name=item.name, reason="not essential: omitted from the paper copy")
             for item in self.items
             if item not in essential
         )
@@ -112,34 +112,55 @@ def _fingerprint(cluster: str, item: EscrowItem) -> str:
     return hashlib.scrypt(item.fingerprint_input, salt=salt, dklen=16, **_SCRYPT).hex()
 
 
-def build_manifest(material: KeyMaterial, created: str, version: str, recipients: Sequence[str]) -> dict[str, Any]:
-    """Return the machine-readable index of a bundle. ``created`` is in UTC; ``version`` is drkit's."""
+class ListedItem(Value):
+    """An ``EscrowItem`` without its content."""
+
+    name: str
+    description: str
+    file: str
+
+
+class _FingerprintedItem(ListedItem):
+    fingerprint: str
+
+
+class BundleManifest(Value):
+    """The machine-readable index of a bundle."""
+
+    format: int = FORMAT
+    cluster: str
+    created: Timestamp
+    drkit: str = __version__
+    recipients: tuple[str, ...] = ()
+    vaults: tuple[EscrowedVault, ...] = ()
+    public_keys: tuple[str, ...] = ()
+    items: tuple[_FingerprintedItem, ...] = ()
+    missing: tuple[MissingItem, ...] = ()
+
+
+def build_manifest(material: KeyMaterial, created: datetime, recipients: Sequence[str]) -> BundleManifest:
+    """Return the index for a new bundle."""
     hashes = fingerprint_items(material.cluster, material.items)
-    return {
-        "format": FORMAT,
-        "cluster": material.cluster,
-        "created": created,
-        "drkit": version,
-        "recipients": list(recipients),
-        "vaults": [asdict(vault) for vault in material.vaults],
-        "public_keys": list(material.public_keys),
-        "items": [
-            {
-                "name": item.name,
-                "description": item.description,
-                "file": item.file,
-                "fingerprint": hashes.get(item.name, ""),
-            }
+    return BundleManifest(
+        cluster=material.cluster,
+        created=created,
+        recipients=tuple(recipients),
+        vaults=material.vaults,
+        public_keys=material.public_keys,
+        items=tuple(
+            _FingerprintedItem(
+                name=item.name, description=item.description, file=item.file, fingerprint=hashes.get(item.name, "")
+            )
             for item in material.items
-        ],
-        "missing": [asdict(item) for item in material.missing],
-    }
+        ),
+        missing=material.missing,
+    )
 
 
-def pack_bundle(material: KeyMaterial, manifest: Mapping[str, Any], readme: str) -> bytes:
+def pack_bundle(material: KeyMaterial, manifest: BundleManifest, readme: str) -> bytes:
     """Return the unencrypted bundle."""
     files = {item.file: item.content for item in material.items}
-    files[MANIFEST] = (json.dumps(manifest, indent=2, sort_keys=True, ensure_ascii=False) + "\n").encode()
+    files[MANIFEST] = (json.dumps(to_document(manifest), indent=2, sort_keys=True, ensure_ascii=False) + "\n").encode()
     files[README] = readme.encode()
     packed = io.BytesIO()
     writer = TarWriter(packed.write)
@@ -153,7 +174,7 @@ def pack_bundle(material: KeyMaterial, manifest: Mapping[str, Any], readme: str)
 class Bundle:
     """A decrypted bundle: the manifest, and the files by path."""
 
-    manifest: Mapping[str, Any]
+    manifest: BundleManifest
     files: Mapping[str, bytes] = field(repr=False)
 
     @property
@@ -169,9 +190,7 @@ class Bundle:
     @property
     def newest_points(self) -> dict[str, str]:
         """The id of each vault's newest recovery point at the time of the export."""
-        vaults = self.manifest.get("vaults")
-        listed = [vault for vault in vaults if isinstance(vault, dict)] if isinstance(vaults, list) else []
-        return {str(vault.get("name")): str(vault.get("newest_point", "")) for vault in listed}
+        return {vault.name: vault.newest_point for vault in self.manifest.vaults}
 
     @property
     def borg_keys(self) -> dict[str, str]:
@@ -206,7 +225,10 @@ def unpack_bundle(packed: bytes) -> Bundle:
         raise VerificationFailed(
             f"the bundle has format {document.get('format')!r:.20}; this drkit reads {FORMAT}", "install a newer drkit"
         )
-    return Bundle(document, files)
+    try:
+        return Bundle(BundleManifest.model_validate(document), files)
+    except ValueError as error:
+        raise VerificationFailed(f"the bundle's {MANIFEST} is malformed", "use another copy of the bundle") from error
 
 
 def _decompress(packed: bytes) -> bytes:

@@ -14,8 +14,6 @@ from pydantic import BaseModel
 
 from drkit.backup.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.cluster import k3s
-from drkit.cluster.kube import connect
-from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.datastore_type import inspect_server
 from drkit.common import host_keys
 from drkit.common.config import secrets
@@ -25,18 +23,17 @@ from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, Vault
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
-from drkit.sources.k3s.file_archive import read_node_files
+from drkit.sources.kinds import kind_of
+from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import catalog, signing
 from drkit.vault.points.archive_names import sealed_point_ids, slug
-from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.vault import Vault
 
 SIGNING_KEY = "signing_key"
 TOKEN = "k3s-token"  # noqa: S105 - a name
-_SERVER_FILES = "server-files"
 _NOT_REQUESTED = "not requested"
 _IMPLICIT_SSH_KEY = "it is not set, so drkit uses ssh-agent or ~/.ssh; set it in drkit.yaml and export again"
 _VOLATILE = ("known_hosts", "kubeconfig")
@@ -106,19 +103,19 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
     for name, vault in config.vaults.items():
         if vault.is_remote and name not in config.derived_vaults:
             collector.add_host_keys(str(name), vault)
-        collector.missing.append(MissingItem(f"vaults.{name}.borg-key", _NOT_REQUESTED))
+        collector.missing.append(MissingItem(name=f"vaults.{name}.borg-key", reason=_NOT_REQUESTED))
     for reference in find_secret_references(config):
         if reference.config_path[-1] == "key_file" or (
             isinstance(reference.value, Secret) and reference.value.command is not None
         ):
-            collector.missing.append(MissingItem(reference.name, _NOT_REQUESTED))
+            collector.missing.append(MissingItem(name=reference.name, reason=_NOT_REQUESTED))
         else:
             collector.add_reference(reference)
     public_keys: tuple[str, ...] = ()
     if config.signing_key.command is None:
         public_keys = collector.add_signing_key()
     collector.missing += [
-        MissingItem(item_name, _NOT_REQUESTED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)
+        MissingItem(name=item_name, reason=_NOT_REQUESTED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)
     ]
     return _build_material(config, config_text, [], public_keys, collector)
 
@@ -184,8 +181,8 @@ class _Collector:
             info = vault.info()
         except NoRepository:
             if name not in self._config.unused_vaults:
-                self.missing.append(MissingItem(f"vaults.{name}.borg-key", "there is no repository yet"))
-            return EscrowedVault(name, config.url)
+                self.missing.append(MissingItem(name=f"vaults.{name}.borg-key", reason="there is no repository yet"))
+            return EscrowedVault(name=name, url=config.url)
         key = register_secret(vault.export_key())
         config_path: KeyPath = (
             () if info.uses_repokey or name in self._config.derived_vaults else ("vaults", name, "key_file")
@@ -194,7 +191,13 @@ class _Collector:
             f"vaults.{name}.borg-key", f"the passphrase-protected Borg key of vault {name}", key.encode(), config_path
         )
         points = sealed_point_ids(slug(self._config.cluster.name), (archive.name for archive in vault.archives()))
-        return EscrowedVault(name, config.url, info.repository_id, info.encryption, max(points, default=""))
+        return EscrowedVault(
+            name=name,
+            url=config.url,
+            repository_id=info.repository_id,
+            encryption=info.encryption,
+            newest_point=max(points, default=""),
+        )
 
     def add_host_keys(self, name: str, config: VaultConfig) -> None:
         """Add only this vault's host keys: the rest of known_hosts is irrelevant and changes often."""
@@ -203,9 +206,11 @@ class _Collector:
         if lines:
             self._add(".".join(config_path), f"the host keys of the vault {name}", lines.encode(), config_path)
         elif config.ssh.known_hosts is None:
-            self.missing.append(MissingItem(".".join(config_path), "the vault's host key is not in known_hosts"))
+            self.missing.append(
+                MissingItem(name=".".join(config_path), reason="the vault's host key is not in known_hosts")
+            )
         if config.ssh.key is None:
-            self.missing.append(MissingItem(f"vaults.{name}.ssh.key", _IMPLICIT_SSH_KEY))
+            self.missing.append(MissingItem(name=f"vaults.{name}.ssh.key", reason=_IMPLICIT_SSH_KEY))
 
     def add_reference(self, reference: SecretReference) -> None:
         if reference.config_path[0] == SIGNING_KEY or any(
@@ -219,7 +224,9 @@ class _Collector:
             else:
                 content = _read_file(reference.value, reference.name)
         except ConfigurationError as error:
-            self.missing.append(MissingItem(reference.name, error.message.removeprefix(f"{reference.name}: ")))
+            self.missing.append(
+                MissingItem(name=reference.name, reason=error.message.removeprefix(f"{reference.name}: "))
+            )
             return
         self._add(
             reference.name,
@@ -235,7 +242,9 @@ class _Collector:
         public = tuple(sorted(load_verifier(self._config).keys))
         signer = signing.existing_signer(self._config)
         if signer is None:
-            self.missing.append(MissingItem(SIGNING_KEY, "not found on this machine; the first backup creates it"))
+            self.missing.append(
+                MissingItem(name=SIGNING_KEY, reason="not found on this machine; the first backup creates it")
+            )
         else:
             private = secrets.fetch(self._config.signing_key, SIGNING_KEY)
             self._add(SIGNING_KEY, "the key that signs recovery points", f"{private}\n".encode(), (SIGNING_KEY,))
@@ -247,17 +256,17 @@ class _Collector:
     def add_k3s_token(self, vaults: Mapping[str, BorgVault]) -> None:
         """Add the token from the newest recovery point that has one, or else from a server."""
         cluster = self._config.cluster
-        if cluster.kubeconfig is None and not cluster.servers:
+        if not cluster.is_configured:
             return
         if cluster.ssh.key is None:
-            self.missing.append(MissingItem("cluster.ssh.key", _IMPLICIT_SSH_KEY))
+            self.missing.append(MissingItem(name="cluster.ssh.key", reason=_IMPLICIT_SSH_KEY))
         try:
             token = token_from_backup(self._config, vaults) or _token_from_servers(self._config)
         except (DrkitError, DeadlineExceeded) as error:
-            self.missing.append(MissingItem(TOKEN, str(error)))
+            self.missing.append(MissingItem(name=TOKEN, reason=str(error)))
             return
         if not token:
-            self.missing.append(MissingItem(TOKEN, "not found in any recovery point or on any server"))
+            self.missing.append(MissingItem(name=TOKEN, reason="not found in any recovery point or on any server"))
             return
         register_secret(token)
         register_secret(k3s.token_password(token))
@@ -307,31 +316,20 @@ def token_from_backup(config: Config, vaults: Mapping[str, Vault]) -> str:
 
 
 def _find_token(copies: SourceCopies, vaults: Mapping[str, Vault]) -> str:
-    for source in copies.values():
-        if source.kind != _SERVER_FILES:
-            continue
-        with open_checked(vaults[source.vault], source) as reader:
-            files = {path: file.content for path, file in read_node_files(reader).items()}
-        settings = k3s.parse_settings(files)
-        token = files.get(f"{settings.server_directory}/token", b"").decode(errors="replace").strip() or settings.token
-        if token:
-            return token
-    return ""
+    tokens = (kind_of(source).read_cluster_token(source, vaults) for source in copies.values())
+    return next(filter(None, tokens), "")
 
 
 def _token_from_servers(config: Config) -> str:
-    api = connect.connect_cluster(config.cluster)
-    for machine in inventory.cluster_machines(config.cluster, api):
-        if machine.is_server:
-            server = inspect_server(inventory.connect_machine(config.cluster, machine))
-            if server.token or server.settings.token:
-                return server.token or server.settings.token
+    for server in map(inspect_server, start_discovery(config).servers):
+        if token := server.token or server.settings.token:
+            return token
     return ""
 
 
 def find_secret_references(config: Config) -> list[SecretReference]:
     """Return all settings that refer to a secret or a bundled file, including defaults."""
-    # A share of a vault uses the credentials of that vault.
+    # A derived vault uses the credentials of its parent.
     return [
         reference
         for reference in _walk_config(config, ())

@@ -12,7 +12,6 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 from secrets import token_urlsafe
-from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.config import loader, secrets
@@ -21,6 +20,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, NoRepository, UsageError, WrongKey
 from drkit.common.progress import Reporter
+from drkit.common.values import Value
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
 from drkit.vault.points import signing
@@ -136,7 +136,7 @@ def _has_new_passphrase(config: Config, name: str, old: str, new: str) -> bool |
     return False
 
 
-class RotatedKeys(NamedTuple):
+class RotatedKeys(Value):
     """The public keys before and after a rotation."""
 
     old: str
@@ -179,7 +179,7 @@ def replace_signing_key(config_file: Path, reporter: Reporter) -> RotatedKeys:
         raise ConfigurationError(
             f"signing_key: {error.filename} cannot be written: {error.strerror}", "fix that and run the command again"
         ) from error
-    return RotatedKeys(old, new)
+    return RotatedKeys(old=old, new=new)
 
 
 def _read_public_key(config: Config, key: Path) -> str:

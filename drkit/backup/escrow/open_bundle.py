@@ -1,4 +1,4 @@
-"""Decryption of an escrow bundle into memory or a directory, and the check that it opens the vaults."""
+"""Decryption of an escrow bundle into memory or a directory."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
-from drkit.backup.escrow import bundle, export_bundle
+from drkit.backup.escrow import bundle, paper_copy
 from drkit.backup.escrow.bundle import CONFIG, Bundle
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.cluster.kube.kubeconfig import describe_local_actions
@@ -20,13 +18,28 @@ from drkit.common import state
 from drkit.common.config import loader
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DnsName, Secret
-from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty, VerificationFailed, WrongKey
+from drkit.common.errors import ConfigurationError, TargetNotEmpty, VerificationFailed
 from drkit.common.streams import memory_file
-from drkit.vault.borg import BorgVault, open_vaults
-from drkit.vault.points import archive_names, catalog, descriptor
-from drkit.vault.points.signing import Verifier
+from drkit.common.values import Timestamp, Value
 
 _MAX_BUNDLE_BYTES = 32 * 1024 * 1024
+
+
+class OpenedBundle(Value):
+    """The files that were written, and the commands that their configuration ``runs``."""
+
+    directory: Path
+    files: list[str]
+    created: Timestamp
+    runs: tuple[str, ...]
+
+
+def open_escrow(file: Path, identity: Path, directory: Path) -> OpenedBundle:
+    """Decrypt a bundle into a new directory."""
+    escrow = decrypt_bundle(file, identity)
+    commands = configured_commands(escrow)
+    extract_bundle(escrow, directory)
+    return OpenedBundle(directory=directory, files=sorted(escrow.files), created=escrow.manifest.created, runs=commands)
 
 
 def read_encrypted_bundle(file: Path) -> bytes:
@@ -46,11 +59,11 @@ def read_encrypted_bundle(file: Path) -> bytes:
     if bundle.is_encrypted(text):
         return text
     plain = text.decode(errors="replace")
-    if not export_bundle.is_paper_copy(plain):
+    if not paper_copy.is_paper_copy(plain):
         raise VerificationFailed(
             f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a paper copy"
         )
-    return export_bundle.decode_paper_lines(plain).encode()
+    return paper_copy.decode_paper_lines(plain).encode()
 
 
 def decrypt_bundle(file: Path, identity: Path) -> Bundle:
@@ -159,72 +172,3 @@ def extract_bundle(escrow: Bundle, directory: Path) -> None:
         raise ConfigurationError(f"--into {directory}: cannot be written: {error.strerror}") from error
     finally:
         shutil.rmtree(partial, ignore_errors=True)
-
-
-@dataclass(frozen=True)
-class BundleCheck:
-    """The result of opening one vault with a bundle, and the point whose descriptor was verified."""
-
-    vault: str
-    url: str
-    message: str
-    point: str = ""
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-
-def verify_bundle(escrow: Bundle) -> list[BundleCheck]:
-    """Open every vault and verify its newest descriptor, using only the keys in the bundle.
-
-    Raises:
-        WrongKey: a passphrase, Borg key or public key no longer matches a vault.
-        VerificationFailed: a descriptor has a bad signature, or a vault is older than the bundle.
-        DrkitError: a vault cannot be reached with the bundle's SSH key and host keys.
-    """
-    with load_config_in_memory(escrow) as config:
-        cluster = archive_names.slug(config.cluster.name)
-        verifier = Verifier(frozenset(config.trusted_keys) | escrow.public_keys)
-        checks = [
-            _check_vault(vault, escrow.borg_keys.get(name, ""), cluster, verifier)
-            for name, vault in open_vaults(config).items()
-        ]
-    for check in checks:
-        expected = escrow.newest_points.get(check.vault, "")
-        if check.point < expected:
-            raise VerificationFailed(
-                f"vault {check.vault} had recovery point {expected} when the bundle was exported;"
-                f" its newest one is now {check.point or 'none'}",
-                "if you rolled it back or dropped the point: drkit keys export; else: drkit runbook vault-rolled-back",
-            )
-    return checks
-
-
-def _check_vault(vault: BorgVault, key: str, cluster: str, verifier: Verifier) -> BundleCheck:
-    url = vault.repository.url
-    try:
-        info = vault.info()
-    except NoRepository:
-        return BundleCheck(vault.name, url, "there is no repository yet")
-    if vault.export_key().split() != key.split():
-        raise WrongKey(
-            f"vault {vault.name} ({url}): the Borg key in the bundle differs from the vault's current key",
-            "the passphrase was changed after the export; run: drkit keys export",
-        )
-    point = _verify_newest_descriptor(vault, cluster, verifier)
-    result = "its newest descriptor is intact and signed" if point else "it holds no recovery point yet"
-    return BundleCheck(
-        vault.name, url, f"opened by the bundle's passphrase and key ({info.encryption}); {result}", point
-    )
-
-
-def _verify_newest_descriptor(vault: BorgVault, cluster: str, verifier: Verifier) -> str:
-    """Verify the newest descriptor, bypassing the cache, and return its point id or an empty string."""
-    sealed = archive_names.sealed_point_ids(cluster, (archive.name for archive in vault.archives()))
-    if not sealed:
-        return ""
-    newest = max(sealed)
-    name = archive_names.descriptor_name(cluster, newest)
-    summary = descriptor.decode_summary(vault.comments([name]).get(name, ""), verifier)
-    descriptor.decode_descriptor(catalog.read_descriptor_text(vault, name), verifier, summary.sha256)
-    return newest

@@ -384,16 +384,16 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
     """
     if config.cluster.kubeconfig == "in-cluster":
         return None
-    last = export_bundle.read_export_record(config.cluster.name)
+    last = export_bundle.last_export(config.cluster.name).read()
     if last is None:
         return EscrowFacts(None, has_recipients=bool(config.escrow.recipients))
     try:
         newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
     except ConfigurationError as error:
-        return EscrowFacts(last.created, error=error.message)
+        return EscrowFacts(format_timestamp(last.created), error=error.message)
     local_file = last.file if is_on_same_disk_as_keys(config, Path(last.file)) else ""
     keys = tuple(name for name in newer if name != CONFIG)
-    return EscrowFacts(last.created, keys, last.missing, local_file, has_old_config=CONFIG in newer)
+    return EscrowFacts(format_timestamp(last.created), keys, last.missing, local_file, has_old_config=CONFIG in newer)
 
 
 def find_onsite_vaults(config: Config, copies: Iterable[SourceEntry]) -> dict[str, str]:

@@ -15,7 +15,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.values import Value
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
-from drkit.setup.checks.runner import CheckRunner, CheckSpec, passed, skipped, warning
+from drkit.setup.checks.runner import CheckRunner, CheckSpec, skipped, warning
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.ssh_multiplexer import SshConnections
@@ -91,7 +91,7 @@ def _check_escrow(config: Config, text: str) -> Finding:
         status = compare_escrow(config, text)
     except DrkitError as error:
         return warning(f"cannot be checked: {error.message}", error.hint)
-    return passed(status.message, status.hint) if status.ok else warning(status.message, status.hint)
+    return warning(status.message, status.hint) if status.is_failure else status
 
 
 def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:

@@ -81,6 +81,11 @@ class ServerFiles(SourceKind[ServerFilesDetails]):
         extra, vaults = tuple(call.config.server_files.extra), call.config.cluster.vaults
         return [ServerFilesSource(node, extra if node in call.servers else (), vaults=vaults) for node in call.nodes]
 
+    def read_cluster_token(self, entry: SourceEntry, vaults: Mapping[str, Vault]) -> str:
+        from drkit.sources.k3s.server_files import read_stored_token
+
+        return read_stored_token(vaults[entry.vault], entry)
+
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.k3s.file_archive import diff_listings, list_archive
 

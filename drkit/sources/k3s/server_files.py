@@ -18,6 +18,9 @@ from drkit.common.tar import TarEntry
 from drkit.sources.k3s import file_archive, referenced_files
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.steps.source import SourceStream
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 _TIMEOUT_SECONDS = 60.0
@@ -138,3 +141,11 @@ class _K3sConfigFiles:
                     self._too_large.add(path)
         except ValueError as error:
             raise SourceFailed("the node's answer is not a list of files") from error
+
+
+def read_stored_token(vault: Vault, entry: SourceEntry) -> str:
+    """Return the cluster's token from the backup of a node, or an empty string."""
+    with open_checked(vault, entry) as reader:
+        files = {path: file.content for path, file in file_archive.read_node_files(reader).items()}
+    settings = k3s.parse_settings(files)
+    return files.get(f"{settings.server_directory}/token", b"").decode(errors="replace").strip() or settings.token

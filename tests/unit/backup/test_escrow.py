@@ -11,14 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.escrow import bundle, export_bundle, open_bundle
-from drkit.backup.escrow.bundle import EscrowedVault, EscrowItem, KeyMaterial, MissingItem
+from drkit.backup.escrow import bundle, export_bundle, open_bundle, paper_copy
+from drkit.backup.escrow.bundle import BundleManifest, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.backup.escrow.collect_keys import assign_file_names, find_secret_references, rewrite_config_paths
-from drkit.backup.escrow.export_bundle import ExportRecord, render_readme
+from drkit.backup.escrow.export_bundle import ExportRecord
+from drkit.backup.escrow.recovery_instructions import render_readme
 from drkit.common.config import loader
 from drkit.common.config.loader import edit_config, with_trusted_key
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, VerificationFailed
+from drkit.common.values import to_document
+from tests.support.builders import NOON
 
 KEY = "ed25519:" + "A" * 43 + "="
 FULL = """\
@@ -53,22 +56,27 @@ def parsed(text: str) -> Config:
 def material(content: bytes = b"secret") -> KeyMaterial:
     return KeyMaterial(
         "docfast",
-        (EscrowedVault("cluster", "ssh://u1@box.example:23/./k3s", "ab" * 32, "repokey-blake2"),),
+        (
+            EscrowedVault(
+                name="cluster",
+                url="ssh://u1@box.example:23/./k3s",
+                repository_id="ab" * 32,
+                encryption="repokey-blake2",
+            ),
+        ),
         (KEY,),
         (
             EscrowItem("drkit.yaml", "the configuration", "drkit.yaml", b"vaults: {}\n", fingerprint_input=b"1"),
             EscrowItem("vaults.cluster.passphrase", "a passphrase", "keys/a", content, fingerprint_input=content),
             EscrowItem("cluster.kubeconfig", "API access", "keys/b", b"large", essential=False),
         ),
-        (MissingItem("cluster.token", "it is not set"),),
+        (MissingItem(name="cluster.token", reason="it is not set"),),
     )
 
 
 def packed(contents: KeyMaterial) -> bytes:
     """Return the unencrypted bundle."""
-    return bundle.pack_bundle(
-        contents, bundle.build_manifest(contents, "2026-03-01T12:00:00Z", "0.1", ["age1x"]), "read me\n"
-    )
+    return bundle.pack_bundle(contents, bundle.build_manifest(contents, NOON, ["age1x"]), "read me\n")
 
 
 def test_every_secret_and_file_in_the_configuration_is_found() -> None:
@@ -142,7 +150,7 @@ def test_bundle_is_a_reproducible_tar_archive() -> None:
         assert archive.getnames() == ["READ-ME-FIRST.txt", "drkit.yaml", "keys/a", "keys/b", "manifest.json"]
     opened = bundle.unpack_bundle(packed(material()))
     assert opened.files["keys/a"] == b"secret"
-    assert opened.manifest["missing"] == [{"name": "cluster.token", "reason": "it is not set"}]
+    assert to_document(opened.manifest)["missing"] == [{"name": "cluster.token", "reason": "it is not set"}]
 
 
 def hostile(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"x") -> bytes:
@@ -182,7 +190,7 @@ def test_invalid_bundle_is_rejected(raw: bytes) -> None:
 
 
 def bundle_with_config(config: str) -> bundle.Bundle:
-    return bundle.Bundle({}, {"drkit.yaml": config.encode()})
+    return bundle.Bundle(BundleManifest(cluster="shop", created=NOON), {"drkit.yaml": config.encode()})
 
 
 def test_commands_in_a_bundle_are_rejected_or_reported() -> None:
@@ -198,7 +206,7 @@ def test_commands_in_a_bundle_are_rejected_or_reported() -> None:
 
 
 def test_newer_format_is_reported() -> None:
-    manifest = {**bundle.build_manifest(material(), "now", "9", []), "format": 2}
+    manifest = bundle.build_manifest(material(), NOON, []).replace(format=2)
     with pytest.raises(VerificationFailed, match="format 2"):
         bundle.unpack_bundle(bundle.pack_bundle(material(), manifest, ""))
 
@@ -215,38 +223,36 @@ def armored(content: bytes) -> str:
 @given(st.binary(min_size=1, max_size=600), st.sampled_from(["{}", "  {}  ", "\t{}", "> no\n{}\nat all"]))
 def test_paper_copy_is_read_despite_extra_text_and_spacing(content: bytes, line_format: str) -> None:
     text = armored(content)
-    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in export_bundle.encode_paper_lines(text))
-    assert export_bundle.is_paper_copy(printed)
-    assert export_bundle.decode_paper_lines(printed) == text
+    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in paper_copy.encode_paper_lines(text))
+    assert paper_copy.is_paper_copy(printed)
+    assert paper_copy.decode_paper_lines(printed) == text
 
 
 @given(st.binary(min_size=200, max_size=400), st.data())
 def test_misread_character_is_detected_with_its_line(content: bytes, data: st.DataObject) -> None:
-    lines = export_bundle.encode_paper_lines(armored(content))
+    lines = paper_copy.encode_paper_lines(armored(content))
     number = data.draw(st.integers(0, len(lines) - 1))
     columns = [at for at, character in enumerate(lines[number]) if character not in " -/:"]
     column = data.draw(st.sampled_from(columns))
     other = data.draw(st.sampled_from([char for char in "0Ol1Ia7+" if char.lower() != lines[number][column].lower()]))
     lines[number] = lines[number][:column] + other + lines[number][column + 1 :]
     with pytest.raises(VerificationFailed, match=rf"\b{number + 1}\b"):
-        export_bundle.decode_paper_lines("\n".join(lines))
+        paper_copy.decode_paper_lines("\n".join(lines))
 
 
 def test_printed_page_has_no_secrets_or_external_resources() -> None:
     text = armored(bytes(300))
-    markup = export_bundle.render_paper_copy(
-        material(b"correct horse").essentials(), ["age1<x>"], "2026-03-01T12:00:00Z", text
-    )
+    markup = paper_copy.render_paper_copy(material(b"correct horse").essentials(), ["age1<x>"], NOON, text)
     assert "correct horse" not in markup
     assert "vaults.cluster.passphrase" in markup
     assert "age1&lt;x&gt;" in markup
     assert "cluster.kubeconfig: not essential: omitted from the paper copy" in markup
     assert "http" not in markup.replace("http-equiv", "")
-    assert export_bundle.decode_paper_lines(markup) == text
+    assert paper_copy.decode_paper_lines(markup) == text
 
 
 def test_instructions_explain_importing_the_repository_key() -> None:
-    text = render_readme(material(), "2026-03-01T12:00:00Z", "b.age")
+    text = render_readme(material(), NOON, "b.age")
     assert "borg key import ssh://u1@box.example:23/./k3s keys/vaults.cluster.borg-key" in text
     assert "UserKnownHostsFile=keys/vaults.cluster.ssh.known_hosts" in text
     assert "drkit keys open --bundle b.age" in text
@@ -255,7 +261,9 @@ def test_instructions_explain_importing_the_repository_key() -> None:
 def test_changes_since_the_export_are_detected_by_fingerprint() -> None:
     digests = bundle.fingerprint_items("docfast", material().items)
     assert set(digests) == {"drkit.yaml", "vaults.cluster.passphrase"}
-    last = ExportRecord("then", "b.age", "00", {**digests, "cluster.token": "x", "old.token": "y"})
+    last = ExportRecord(
+        created=NOON, file="b.age", sha256="00", items={**digests, "cluster.token": "x", "old.token": "y"}
+    )
     assert export_bundle.describe_escrow_changes(last, material()) == ["old.token is no longer used"]
     assert export_bundle.describe_escrow_changes(last, material(b"another")) == [
         "vaults.cluster.passphrase has changed since",
@@ -302,7 +310,7 @@ users:
         "keys/b": b"2026-99-99",
         "keys/c": b"!!bool x",
     }
-    assert open_bundle.configured_commands(bundle.Bundle({}, files)) == (
+    assert open_bundle.configured_commands(bundle.Bundle(BundleManifest(cluster="shop", created=NOON), files)) == (
         "cluster.token: fetch token",
         "command_sources.0.commands.backup: dump it",
         "command_sources.0.commands.restore: load",
