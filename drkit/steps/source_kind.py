@@ -7,7 +7,8 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
 
-from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.kube.api import KubeApi, KubeClient
+from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
@@ -115,6 +116,14 @@ class SourceKind(Generic[D]):
         return ""
 
     # Verification
+
+    def checks(self, config: Config) -> Sequence[CheckSpec]:
+        """Return what ``drkit check`` tests without a cluster."""
+        return ()
+
+    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
+        """Return what ``drkit check`` tests through the cluster's API."""
+        return ()
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         """Read a source to its end. Return an error for each mismatch, and a warning for what a restore leaves out.

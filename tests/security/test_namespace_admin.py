@@ -13,16 +13,17 @@ from typing import Any, cast
 import pytest
 import yaml
 
+from drkit.cluster.kube import access_review
+from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
+from drkit.common.check_runner import run_check
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.cluster_checks import ApiPermission
-from drkit.setup.checks.runner import run_check
 from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.sources.postgres import cnpg_databases
@@ -155,12 +156,12 @@ def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "file", [cluster_checks.READ_RBAC_FILE, cluster_checks.DATABASES_RBAC_FILE, cluster_checks.DRILLS_RBAC_FILE]
+    "file", [access_review.READ_RBAC_FILE, access_review.DATABASES_RBAC_FILE, access_review.DRILLS_RBAC_FILE]
 )
 def test_no_cluster_role_allows_exec(file: str) -> None:
     """A token of drkit runs no programs outside the database namespaces."""
-    granted = cluster_checks.role_permissions(
-        role for role in yaml.safe_load_all(cluster_checks.read_rbac_file(file)) if role["kind"] == "ClusterRole"
+    granted = access_review.role_permissions(
+        role for role in yaml.safe_load_all(access_review.read_rbac_file(file)) if role["kind"] == "ClusterRole"
     )
     for verb in ("get", "create"):
         assert not covers(granted, ApiPermission(verb, "", "pods/exec", "kube-system"))
@@ -174,9 +175,9 @@ def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str
         api.add(namespaces, *({"metadata": {"name": name}} for name in ("postgres", "web", "kube-system")))
         scoped = [
             replace(right, namespace=databases)
-            for right in cluster_checks.load_permissions(cluster_checks.DATABASES_RBAC_FILE)
+            for right in access_review.load_permissions(access_review.DATABASES_RBAC_FILE)
         ]
-        api.granted = (*cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), *scoped, *extra)
+        api.granted = (*access_review.load_permissions(access_review.READ_RBAC_FILE), *scoped, *extra)
         return {
             check.name: run_check(check)
             for check in cluster_checks.permission_checks(cronjobs_tree.config(), connect(api.access))

@@ -10,10 +10,10 @@ from typing import Any
 import hcloud
 import pytest
 
+from drkit.common.check_runner import run_check
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.setup.checks import hetzner_checks
-from drkit.setup.checks.runner import run_check
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
 

@@ -8,6 +8,7 @@ from typing import Self
 
 from drkit.backup.escrow.export_bundle import compare_escrow
 from drkit.common import host_keys, process
+from drkit.common.check_runner import CheckRunner, CheckSpec, skipped, warning
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
@@ -15,7 +16,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.values import Value
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
-from drkit.setup.checks.runner import CheckRunner, CheckSpec, skipped, warning
+from drkit.sources.kinds import KINDS
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.ssh_multiplexer import SshConnections
@@ -50,15 +51,13 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     running_basic = check_runner.start(basic_checks)
     running_other = check_runner.start(
         [
-            *service_checks.database_checks(config),
-            *service_checks.replication_checks(config),
+            *(check for kind in KINDS.values() for check in kind.checks(config)),
             *vault_checks.storage_checks(config, connections),
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),
             *hetzner_checks.target_checks(config),
             *service_checks.drill_checks(config, file),
             *service_checks.health_checks(config),
-            *service_checks.scratch_checks(config),
             *service_checks.metrics_checks(config),
         ]
     )

@@ -12,6 +12,7 @@ import hcloud
 import requests
 
 from drkit.common import progress
+from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, Target, VaultConfig
@@ -24,7 +25,6 @@ from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.restore.plan.rebuild_spec import assign_old_nodes
-from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.sources.k3s import cluster_topology, details
 from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults

@@ -1,20 +1,17 @@
-"""Checks of supporting services: databases, WAL archiving, metrics, health URLs, scratch server and watchdog."""
+"""Checks of supporting services: metrics, health URLs and the watchdog of drills."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
-import psycopg
-
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common import process
+from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.config.model import Config
-from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
-from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
+from drkit.common.config.sections import LOCAL_WATCHDOG
+from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.watchdog import watchdog_obstacle
@@ -22,56 +19,7 @@ from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.restore.old_cluster import check_health_url
 from drkit.service.monitor import prometheus
-from drkit.setup.checks.runner import CheckSpec, passed, skipped, warning
 from drkit.setup.discover import probe_url
-from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.scratch import container, sandbox_command
-from drkit.sources.postgres.wal.wal_recovery import require_architecture
-from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
-
-_SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
-
-
-def database_checks(config: Config) -> list[CheckSpec]:
-    """Return a check for each database with a connection string: login works and a suitable pg_dump exists."""
-    return [
-        CheckSpec(f"database {database.name}", partial(_check_database, config, database))
-        for database in config.databases
-        if isinstance(database, DsnDatabase)
-    ]
-
-
-def _check_database(config: Config, database: DsnDatabase) -> Finding:
-
-    dsn = read_dsn(database, "databases")
-    try:
-        with dsn.connect() as connection:
-            major = connection.info.server_version // 10000
-    except psycopg.Error as error:
-        raise SourceFailed(
-            f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
-        ) from None
-    program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
-    summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
-    if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
-        hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
-        return warning(f"{summary}; missing in version {major}: {', '.join(missing)}", hint)
-    return with_scratch_warning(config, summary, [major])
-
-
-def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) -> Finding:
-    """Return ``summary``, as a warning if ``verify --deep`` has neither the programs nor an image of a version."""
-    for major in majors:
-        if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
-            continue
-        image = config.postgresql.scratch_image_for(major)
-        if not (container.engine_version() and container.has_image(image)):
-            return warning(
-                f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
-                f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
-            )
-    return passed(summary)
 
 
 def metrics_checks(config: Config) -> list[CheckSpec]:
@@ -121,34 +69,6 @@ def _check_health_url(url: str, address: str | None) -> Finding:
     return Finding(severity=severity, message=response.message, hint=hint)
 
 
-def scratch_checks(config: Config) -> list[CheckSpec]:
-    """Return the check that ``verify --deep`` can start a scratch PostgreSQL server."""
-    return [CheckSpec("scratch PostgreSQL", lambda: _check_scratch_server(config))]
-
-
-def _check_scratch_server(config: Config) -> Finding:
-    majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
-    engine = container.engine_version()
-    if not majors:
-        if engine:
-            return passed(f"no server programs; all versions in containers (Docker {engine})")
-        return warning("no server programs, and no container engine", _SCRATCH_HINT)
-    try:
-        sandbox = sandbox_command.find_sandbox()
-    except PreflightFailed as error:
-        if engine:
-            return passed(f"all versions in containers (Docker {engine}), because {error.message}")
-        return warning(f"verify --deep will refuse to run: {error.message}", error.hint)
-    installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
-    if not sandbox.contains_signals:
-        return warning(
-            f"{installed}; code in a dump could kill other processes of this user",
-            "install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
-        )
-    others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
-    return passed(f"{installed}; {others}")
-
-
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
     if not config.drills.allow:
@@ -194,33 +114,3 @@ def _check_watchdog(config: Config) -> Finding:
     if problem:
         raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
     return passed(f"{host}: reachable and able to revert faults")
-
-
-def replication_checks(config: Config) -> list[CheckSpec]:
-    """Return a check of the privileges, settings and programs for each archived server."""
-    try:
-        streams = configured_streams(config)
-    except ConfigurationError:  # the database's own check reports the secret
-        return []
-    return [
-        CheckSpec(f"continuous archiving of {stream.name}", partial(_check_wal_stream, stream)) for stream in streams
-    ]
-
-
-def _check_wal_stream(stream: WalStream) -> str | Finding:
-
-    with stream.connect() as primary, primary.session() as session:
-        primary.require_safe_settings(session)
-        primary.identify(session)
-        server, received = primary.profile(session), primary.received_lsn(session)
-    for program in ("pg_receivewal", "pg_basebackup"):
-        programs.find_client(program, server.major, primary.bin_dirs)
-    require_architecture(stream.name, server)
-    if not (programs.find_server_bin_dir(server.major, primary.bin_dirs) or container.engine_version()):
-        raise PreflightFailed(
-            f"a recovery needs the server programs of PostgreSQL {server.major}, or Docker",
-            f"install either (Debian: postgresql-{server.major})",
-        )
-    if received is None:
-        return warning("no archiver is connected", "start it: drkit schedule run")
-    return f"streaming through the slot {primary.slot}"

@@ -13,12 +13,12 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import process
+from drkit.common.check_runner import CheckSpec, passed, warning
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import NoRepository, VaultUnreachable
 from drkit.common.findings import Finding, Severity
-from drkit.setup.checks.runner import CheckSpec, passed, warning
 from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
 from drkit.vault.local_state import missing_repository_error

@@ -94,3 +94,10 @@ class _DumpStream:
             warning = f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"
             details = details.replace(warnings=[warning])
         return details.document()
+
+
+def check_command(entry: CommandSourceConfig, api: KubeClient) -> str:
+    """Test the programs and the login for ``drkit check``, and return where they run."""
+    pod = find_workload_pod(api, entry)
+    pod.probe()
+    return f"container {pod.container['name']} of pod {fields.name(pod.pod)}"

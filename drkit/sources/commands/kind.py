@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
+from drkit.cluster.kube.api import KubeClient
+from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
@@ -44,6 +47,11 @@ class Commands(SourceKind[CommandDetails]):
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
         return {dump.unit: dump.counts, "bytes": {"": entry.size}}
+
+    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
+        from drkit.sources.commands.command_source import check_command
+
+        return [CheckSpec(entry.source, partial(check_command, entry, api)) for entry in config.command_sources]
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.commands.dump_readers import count_records

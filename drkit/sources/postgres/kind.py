@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
+from drkit.cluster.kube.api import KubeClient
+from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
@@ -78,6 +80,16 @@ class Databases(SourceKind[DumpDetails]):
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
         return {"rows": dump.row_counts, "large objects": {"": dump.large_objects}, "bytes": {"": entry.size}}
+
+    def checks(self, config: Config) -> Sequence[CheckSpec]:
+        from drkit.sources.postgres.postgres_checks import database_checks, replication_checks, scratch_checks
+
+        return [*database_checks(config), *replication_checks(config), *scratch_checks(config)]
+
+    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
+        from drkit.sources.postgres.postgres_checks import cnpg_checks
+
+        return cnpg_checks(config, api)
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.postgres.verify_dump import verify_database

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
+from drkit.cluster.kube.api import KubeClient
+from drkit.common.check_runner import CheckSpec
+from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
@@ -44,6 +48,11 @@ class Volumes(SourceKind[VolumeDetails]):
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)
         return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
+
+    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
+        from drkit.sources.volumes.volume_checks import check_volumes
+
+        return [CheckSpec(self.name, partial(check_volumes, config, api))] if config.volumes else []
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.volumes.volume_archive import list_archive

@@ -15,10 +15,10 @@ import yaml
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.cluster.kube import access_review
+from drkit.common.check_runner import CheckRunner, CheckSpec, passed
 from drkit.common.errors import VaultUnreachable
 from drkit.drill.faults import revert_timer
-from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.runner import CheckRunner, CheckSpec, passed
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
@@ -99,7 +99,7 @@ def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryA
     assert "free" in checks["storage of vault cluster"]["message"]
     assert not (config.directory / "vault").exists()
     writes = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
-    assert writes == {f"POST {cluster_checks.ACCESS_REVIEW_PATH}"}
+    assert writes == {f"POST {access_review.ACCESS_REVIEW_PATH}"}
     # Scripts rely on these keys.
     assert {"subject", "severity", "message", "hint"} <= set(checks["cluster API"])
 
@@ -131,7 +131,7 @@ def test_selected_volumes_must_exist_and_be_bound(config: Config, api: MemoryApi
 def test_missing_permissions_are_reported_with_the_rbac_file(config: Config, api: MemoryApi, host: BorgServer) -> None:
     config.cluster(api, host)
     config.document["drills"] = {"allow": ["node-drain"], "watchdog": "local"}
-    api.granted = cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE)
+    api.granted = access_review.load_permissions(access_review.READ_RBAC_FILE)
     result = config.check(expect=3)["permissions to drill"]
     assert result["severity"] == "error"
     assert "create pods/eviction" in result["message"]

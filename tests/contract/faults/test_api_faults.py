@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.kube import access_review
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
@@ -19,7 +20,6 @@ from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
-from drkit.setup.checks import cluster_checks
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.contract.fault_suite import LONG
 from tests.contract.faults.conftest import RUN
@@ -41,7 +41,7 @@ def api() -> Iterator[MemoryApi]:
         memory.resources = [resource("nodes", "Node", namespaced=False), resource("pods", "Pod")]
         memory.add(NODES, {"metadata": {"name": "n1", "uid": "n", "resourceVersion": "7"}, "spec": {}})
         memory.add(PODS, pod("a"), pod("b"), pod("d", "DaemonSet"))
-        memory.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+        memory.granted = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
         yield memory
 
 

@@ -13,6 +13,7 @@ from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.common.check_runner import run_check
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
@@ -21,7 +22,6 @@ from drkit.service.cronjobs.cronjob_config import pod_config
 from drkit.service.cronjobs.cronjob_objects import egress_rules
 from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from drkit.setup.checks import hetzner_checks
-from drkit.setup.checks.runner import run_check
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import signing
 from drkit_lab.hetzner_api.error_responses import FailedAction

@@ -13,9 +13,9 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
-from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
+from drkit.common.errors import ConfigurationError, RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore.plan.rebuild_spec import MANIFESTS
-from drkit.setup.checks.cluster_checks import _check_command
+from drkit.sources.commands.command_source import check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.kinds import kind_of
 from drkit.sources.objects.restore.suspend_workloads import suspend
@@ -113,7 +113,7 @@ def test_only_a_database_server_covers_its_claim(pod: CommandPod, tmp_path: Path
 
 def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:
     def check(program: str) -> str:
-        return _check_command(pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod))
+        return check_command(pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod))
 
     assert check("cat") == "container db of pod db-5f7-x"
     with pytest.raises(SourceFailed, match="none of these programs: no-dump"):
@@ -166,3 +166,9 @@ def test_backup_warns_if_the_pod_could_not_receive_the_dump(pod: CommandPod, tmp
     (tmp_path / "df").chmod(0o755)
     pod.env["PATH"] = f"{tmp_path}:/usr/bin:/bin"
     assert "no room" in pod.back_up(commands=commands).details["warnings"][0]
+
+
+def test_unknown_preset_is_a_configuration_error(tmp_path: Path) -> None:
+    with command_pod(tmp_path) as pod, pytest.raises(ConfigurationError, match="no preset maria") as refusal:
+        pod.back_up(preset="maria")
+    assert "mariadb" in refusal.value.hint

@@ -20,12 +20,12 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.cluster.kube.access_review import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import WatchedProcess
 from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.setup.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.sources.volumes import volume_archive
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site

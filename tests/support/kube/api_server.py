@@ -17,10 +17,9 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import yaml
 
-from drkit.cluster.kube import client
+from drkit.cluster.kube import access_review, client
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
-from drkit.setup.checks import cluster_checks
 from tests.support.kube import api_permissions
 from tests.support.kube.api_objects import APPLY, JSON, MemoryObjects, failure, key_of
 from tests.support.kube.kubernetes_schemas import violations
@@ -69,7 +68,7 @@ class MemoryApi(MemoryObjects):
         self.faults: list[Fault] = []
         self.requests: list[str] = []
         self.headers: list[dict[str, str]] = []
-        self.granted: tuple[cluster_checks.ApiPermission, ...] | None = None
+        self.granted: tuple[access_review.ApiPermission, ...] | None = None
         """The client's permissions; None allows everything. Access reviews are always allowed."""
         self.ignores_limit = False
         self.responsive = threading.Event()
@@ -105,7 +104,7 @@ class MemoryApi(MemoryObjects):
         """Return the status, content type and document of the response."""
         if body:
             self._validate(method, urlsplit(target).path, body)
-        if urlsplit(target).path == cluster_checks.ACCESS_REVIEW_PATH and method == "POST":
+        if urlsplit(target).path == access_review.ACCESS_REVIEW_PATH and method == "POST":
             review = json.loads(body)
             allowed = self._is_allowed(api_permissions.reviewed_permission(review["spec"]))
             return 201, JSON, {**review, "status": {"allowed": allowed}}
@@ -146,7 +145,7 @@ class MemoryApi(MemoryObjects):
             self._evict(path, query, body) if method == "POST" else self._handle_object(method, path, query, kind, body)
         )
 
-    def _is_allowed(self, required: cluster_checks.ApiPermission) -> bool:
+    def _is_allowed(self, required: access_review.ApiPermission) -> bool:
         return self.granted is None or api_permissions.covers(self.granted, required)
 
     def parse_list_path(self, path: str) -> tuple[str, str | None] | None:

@@ -7,11 +7,11 @@ from typing import Any
 
 import yaml
 
+from drkit.cluster.kube import access_review
+from drkit.cluster.kube.access_review import ApiPermission
 from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import Config
 from drkit.service.cronjobs.kustomize import KustomizeTree
-from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support import ROOT
 
 COMMITTED = ROOT / "cronjobs"
@@ -85,7 +85,7 @@ def granted_permissions(tree: KustomizeTree, name: str) -> tuple[ApiPermission, 
     for obj in found:
         if obj["kind"] == "ClusterRole":
             del obj["metadata"]["namespace"]  # kustomize gives it none
-    return cluster_checks.role_permissions(found)
+    return access_review.role_permissions(found)
 
 
 def cronjob_pod_spec(cron_job: dict[str, Any]) -> dict[str, Any]:

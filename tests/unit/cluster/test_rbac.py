@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from drkit.cluster import lease
+from drkit.cluster.kube import access_review
+from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.client import connect
 from drkit.drill import cluster_health
 from drkit.drill.cluster_watcher import WATCHED_KINDS, WatchedKind
-from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support.kube.api_permissions import covers, required_permission
 from tests.support.kube.api_server import memory_api
 
@@ -24,7 +24,7 @@ PROXIES = (
     ApiPermission("create", "", "serviceaccounts/token", "kube-system"),
 )
 """Permissions that allow acting under another identity. ``get`` is enough to open a WebSocket."""
-FILES = (cluster_checks.READ_RBAC_FILE, cluster_checks.DATABASES_RBAC_FILE, cluster_checks.DRILLS_RBAC_FILE)
+FILES = (access_review.READ_RBAC_FILE, access_review.DATABASES_RBAC_FILE, access_review.DRILLS_RBAC_FILE)
 DISRUPTIVE = (
     ApiPermission("delete", "", "pods", "web"),
     ApiPermission("create", "", "pods/eviction", "web"),
@@ -34,28 +34,28 @@ DISRUPTIVE = (
 
 @pytest.mark.parametrize("path", cluster_health.LIST_PATHS.values(), ids=cluster_health.LIST_PATHS.keys())
 def test_drill_role_can_list_every_snapshot_kind(path: str) -> None:
-    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), required_permission("GET", path))
+    assert covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), required_permission("GET", path))
 
 
 @pytest.mark.parametrize("kind", WATCHED_KINDS, ids=[kind.name for kind in WATCHED_KINDS])
 def test_drill_role_can_watch_every_recorded_kind(kind: WatchedKind) -> None:
     path = kind.path
-    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), required_permission("GET", path))
+    assert covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), required_permission("GET", path))
     assert covers(
-        cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE),
+        access_review.load_permissions(access_review.DRILLS_RBAC_FILE),
         required_permission("GET", f"{path}?watch=true"),
     )
 
 
 @pytest.mark.parametrize("permission", DISRUPTIVE, ids=str)
 def test_only_the_drill_role_has_disruptive_permissions(permission: ApiPermission) -> None:
-    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), permission)
-    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), permission)
+    assert covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), permission)
+    assert not covers(access_review.load_permissions(access_review.READ_RBAC_FILE), permission)
 
 
 def test_drill_role_can_take_its_lease_but_not_node_leases() -> None:
     leases = f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases"
-    granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+    granted = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
     assert covers(granted, required_permission("POST", leases))
     assert covers(granted, required_permission("PATCH", f"{leases}/{lease.NAME}"))
     assert not covers(
@@ -66,16 +66,16 @@ def test_drill_role_can_take_its_lease_but_not_node_leases() -> None:
 @pytest.mark.parametrize("permission", PROXIES, ids=str)
 def test_read_and_drill_roles_cannot_exec_attach_or_proxy(permission: ApiPermission) -> None:
     assert covers(
-        cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE),
+        access_review.load_permissions(access_review.READ_RBAC_FILE),
         ApiPermission("list", "of.any", "kind", "kube-system"),
     )
-    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), permission)
-    assert not covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), permission)
+    assert not covers(access_review.load_permissions(access_review.READ_RBAC_FILE), permission)
+    assert not covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), permission)
 
 
 @pytest.mark.parametrize("file", FILES)
 def test_no_role_can_change_role_bindings_or_secrets(file: str) -> None:
-    granted = cluster_checks.load_permissions(file)
+    granted = access_review.load_permissions(file)
     assert granted
     for verb in ("create", "update", "patch", "delete", "escalate", "bind", "impersonate"):
         assert not covers(granted, ApiPermission(verb, "rbac.authorization.k8s.io", "clusterrolebindings"))
@@ -83,10 +83,10 @@ def test_no_role_can_change_role_bindings_or_secrets(file: str) -> None:
 
 
 def test_permission_check_reports_exactly_the_denied_permissions() -> None:
-    required = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+    required = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
     with memory_api() as api:
-        assert cluster_checks.missing_permissions(connect(api.access), required) == []
+        assert access_review.missing_permissions(connect(api.access), required) == []
         api.granted = tuple(permission for permission in required if permission.resource != "pods/eviction")
-        missing = cluster_checks.missing_permissions(connect(api.access), required)
+        missing = access_review.missing_permissions(connect(api.access), required)
     assert [str(permission) for permission in missing] == ["create pods/eviction"]
-    assert {request.split("?")[0] for request in api.requests} == {f"POST {cluster_checks.ACCESS_REVIEW_PATH}"}
+    assert {request.split("?")[0] for request in api.requests} == {f"POST {access_review.ACCESS_REVIEW_PATH}"}

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.kube import access_review
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
@@ -28,7 +29,6 @@ from drkit.drill.cluster_health import (
 from drkit.drill.snapshot import take_snapshot
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
-from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -185,7 +185,7 @@ def api_server() -> Iterator[MemoryApi]:
     """Serve a cluster with a node and a workload. Grant only the permissions for drills."""
     with memory_api() as server:
         server.resources = [NODES, PODS, DEPLOYMENTS]
-        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+        server.granted = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
         server.add(NODES, node())
         server.add(DEPLOYMENTS, workload())
         yield server

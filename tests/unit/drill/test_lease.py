@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from drkit.cluster import lease
+from drkit.cluster.kube import access_review
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
-from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
@@ -32,7 +32,7 @@ def api_server() -> Iterator[MemoryApi]:
     """Serve a cluster without a Lease. Grant only the permissions for drills."""
     with memory_api() as server:
         server.resources = [LEASES]
-        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+        server.granted = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
         yield server
 
 

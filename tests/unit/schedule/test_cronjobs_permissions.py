@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.kube import access_review
+from drkit.cluster.kube.access_review import ApiPermission
 from drkit.service.cronjobs.cronjob_plan import COMPONENTS
 from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
-from drkit.setup.checks import cluster_checks
-from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support.kube.api_permissions import covers
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 from tests.unit.cluster.test_rbac import PROXIES
@@ -64,9 +64,9 @@ def test_exec_and_proxy_access_is_limited_to_database_pods(component: str, permi
 
 def test_drill_job_has_all_drill_permissions() -> None:
     permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x"), "drkit-drills")
-    for permission in cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE):
+    for permission in access_review.load_permissions(access_review.DRILLS_RBAC_FILE):
         assert covers(permissions, permission), permission
-    for right in cluster_checks.load_permissions(cluster_checks.DATABASES_RBAC_FILE):
+    for right in access_review.load_permissions(access_review.DATABASES_RBAC_FILE):
         assert covers(permissions, replace(right, namespace="postgres")), right
 
 
@@ -119,7 +119,7 @@ def test_command_sources_and_volumes_get_permissions_only_in_their_namespaces() 
     sources = {"command_sources": [{"workload": "shop/db", "preset": "mysql"}], "volumes": [{"claim": "blog/files"}]}
     rendered = render_tree(config(**sources), "x")
     added = [obj for _, obj in objects(rendered) if obj["metadata"]["name"] == "drkit-everything-sources"]
-    roles = cluster_checks.role_permissions(added)
+    roles = access_review.role_permissions(added)
     assert set(map(str, roles)) == {
         "create pods in blog",
         "delete pods in blog",

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.kube import access_review
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
@@ -19,7 +20,6 @@ from drkit.drill import cluster_watcher, record
 from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
 from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
-from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.waiting import until
 
@@ -41,7 +41,7 @@ def api() -> Iterator[MemoryApi]:
     """Serve a cluster with one node. Grant only the permissions for drills."""
     with memory_api() as server:
         add_watched_kinds(server).add(NODES, node(ready=True))
-        server.granted = cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE)
+        server.granted = access_review.load_permissions(access_review.DRILLS_RBAC_FILE)
         yield server
 
 

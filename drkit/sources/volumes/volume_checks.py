@@ -1,0 +1,37 @@
+"""What ``drkit check`` tests for volumes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from drkit.cluster.kube.access_review import (
+    VOLUMES_RBAC_FILE,
+    load_permissions,
+    missing_permissions,
+)
+from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi
+from drkit.common.config.model import Config
+from drkit.common.errors import SourceFailed
+from drkit.sources.volumes.volume_claims import ClaimAccess
+from drkit.sources.volumes.volume_source import claim_sources
+
+
+def check_volumes(config: Config, api: KubeApi) -> str:
+    """Locate the selected claims. Access to their nodes has its own checks."""
+    sources = claim_sources(config.volumes, api, lambda _: None)
+    if not sources:
+        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
+    return "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
+
+
+def _describe_claim(access: ClaimAccess) -> str:
+    if node := access.node_name():
+        return f"{access} on {node}"
+    namespace = access.claim[0]
+    required = [replace(permission, namespace=namespace) for permission in load_permissions(VOLUMES_RBAC_FILE)]
+    if missing_permissions(access.api, required):
+        raise SourceFailed(
+            f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
+            f"allow it: kubectl apply -n {namespace} -f {RBAC_DIRECTORY}/{VOLUMES_RBAC_FILE}",
+        )
+    return f"{access} through a temporary pod"

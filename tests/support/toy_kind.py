@@ -1,0 +1,58 @@
+"""A complete kind of source in one file: the text files of a directory."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from drkit.common.findings import Finding
+from drkit.common.streams import MemoryStream
+from drkit.steps.source import Details, Source
+from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.vault.points.descriptor import SourceEntry
+
+
+class NoteDetails(Details):
+    shown = ("lines",)
+
+    lines: int = 0
+    path: str = ""
+
+
+@dataclass(frozen=True)
+class NoteSource:
+    name: str
+    path: Path
+    kind: str = "notes"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "note.txt"
+
+    def open(self) -> MemoryStream:
+        content = self.path.read_bytes()
+        return MemoryStream(content, NoteDetails(lines=count_lines(content), path=str(self.path)).document())
+
+
+class Notes(SourceKind[NoteDetails]):
+    name = "notes"
+    details = NoteDetails
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def discover(self, call: DiscoveryCall) -> Sequence[Source]:
+        vaults = call.config.cluster.vaults
+        return [NoteSource(f"notes/{path.name}", path, vaults=vaults) for path in sorted(self._directory.iterdir())]
+
+    def measure(self, entry: SourceEntry) -> Counts:
+        return {"lines": {"": self.details.of(entry).lines}}
+
+    def verify(self, call: VerifyCall) -> Iterable[Finding]:
+        with call.open() as reader:
+            return call.compare({"lines": sum(map(count_lines, iter(lambda: reader.read(4096), b"")))})
+
+    def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
+        return diff_value(new.name, "lines", self.details.of(old).lines, self.details.of(new).lines)
+
+
+def count_lines(content: bytes) -> int:
+    return content.count(b"\n")
