@@ -20,7 +20,12 @@ def _volume(files: int, size: int) -> dict[str, Any]:
 
 
 def _objects(counts: dict[str, int], **extra: Any) -> dict[str, Any]:
-    return {"manifests": {"kinds": {kind: {"objects": count} for kind, count in counts.items()}, **extra}}
+    texts = dict.fromkeys(("group", "version", "plural", "kind", "digest", "resource_version"), "")
+    kinds = {
+        kind: {**texts, "namespaced": True, "verbs": [], "listed": count, "objects": count}
+        for kind, count in counts.items()
+    }
+    return {"manifests": {"kinds": kinds, **extra}}
 
 
 def _large_objects(count: int) -> dict[str, Any]:

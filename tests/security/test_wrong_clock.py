@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import Secret
 from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
@@ -33,7 +32,7 @@ def test_latest_backup_is_restored_during_and_after_a_clock_jump(simulation: Sim
     for _ in range(45):
         assert simulation.nights(DATA, 1) == [_restored(simulation)]
     assert len(simulation.ids()) <= 7 + 4 + 1
-    assert simulation.backup(DATA).descriptor.created == format_timestamp(simulation.clock.now())
+    assert simulation.backup(DATA).descriptor.created == simulation.clock.now()
 
 
 def test_database_key_cannot_reorder_backups_of_the_cluster(simulation: Simulation, tmp_path: Path) -> None:

@@ -118,7 +118,7 @@ class GlobalsSource:
         with MemoryStream(result.sql, details.document()) as stream:
             yield stream
 
-    def _dump(self) -> roles.Globals:
+    def _dump(self) -> roles.RoleDump:
         import psycopg  # noqa: PLC0415 - see Dsn.connect
 
         message = "no database of this server is configured"

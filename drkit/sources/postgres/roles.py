@@ -32,7 +32,7 @@ _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|
 
 
 @dataclass(frozen=True)
-class Globals:
+class RoleDump:
     """The SQL that creates a server's roles, and whether it includes password hashes."""
 
     sql: bytes
@@ -40,7 +40,7 @@ class Globals:
     passwords: bool
 
 
-def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> Globals:
+def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> RoleDump:
     """Dump roles, memberships and settings, with password hashes if the user may read them.
 
     Raises:
@@ -62,7 +62,7 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         env["PGDATESTYLE"] = "ISO"  # unlike pg_dump, pg_dumpall prints VALID UNTIL in the database's style
         result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
         if result.status == 0:
-            return Globals(result.stdout, passwords=True)
+            return RoleDump(result.stdout, passwords=True)
         # Only a superuser may read pg_authid, but pg_roles is public.
         fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
     if fallback.status != 0:
@@ -70,7 +70,7 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
             f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n"
             + process.tail(public_messages(fallback.stderr))
         )
-    return Globals(fallback.stdout, passwords=False)
+    return RoleDump(fallback.stdout, passwords=False)
 
 
 def _quote_conninfo(value: str) -> str:

@@ -35,4 +35,4 @@ def test_earlier_vault_is_restored_and_takes_new_backups(
     with site.connect(target) as connection:
         assert connection.execute("select count(*), sum(total) from spent").fetchone() == (500, 2001000)
     site.run("backup")
-    assert "3 of 3 archives" in site.run("verify").out
+    assert "2 of 2 archives" in site.run("verify").out

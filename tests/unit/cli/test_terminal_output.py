@@ -54,7 +54,7 @@ def test_only_style_is_bold() -> None:
     assert set(re.findall(r"\x1b\[([\d;]*)m", screen)) == {"0", "1"}
     # pg_restore.py only removes the colors of that program's messages.
     styled = sources_matching(r"(from|import) rich\b|\\x1b|\\033|secho|typer\.style")
-    assert sorted(styled) == ["common/progress.py", "postgres/pg_restore.py"]
+    assert sorted(styled) == ["common/progress.py", "sources/postgres/load/pg_restore.py"]
 
 
 def test_demo_adds_only_red() -> None:

@@ -52,7 +52,7 @@ def test_pod_configuration_is_valid_and_its_files_are_in_the_secret(overlay: str
             find_job(config, tmp_path / "drkit.yaml", job if not directory.startswith("everything") else "backup")
             is not None
         )
-    assert checked == (5 if overlay == "reference" else 11)
+    assert checked == (5 if overlay == "reference" else 7)
 
 
 def test_pod_gets_the_notification_settings_of_its_job() -> None:

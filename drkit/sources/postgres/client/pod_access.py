@@ -28,7 +28,7 @@ from drkit.sources.postgres.load.pg_restore import (
     indent_imitations,
     pg_restore_command,
 )
-from drkit.sources.postgres.roles import Globals
+from drkit.sources.postgres.roles import RoleDump
 
 _BLOCK = 64 * 1024
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2
@@ -120,7 +120,7 @@ class PodDatabase(PodClient):
     def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:  # noqa: ARG002 - the pod's pg_dump always matches
         return self._execute(self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments))
 
-    def globals(self) -> Globals:
+    def globals(self) -> RoleDump:
         """Dump the server's roles, including password hashes."""
         argv = self._client_command(
             "pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password", PGDATESTYLE="ISO"
@@ -135,7 +135,7 @@ class PodDatabase(PodClient):
                     )
                     raise SourceFailed(message, "check the image of that pod")
             running.finish()
-        return Globals(bytes(script), passwords=True)
+        return RoleDump(bytes(script), passwords=True)
 
     @property
     def maintenance_databases(self) -> tuple[str, ...]:
