@@ -9,13 +9,9 @@ from drkit.common.values import Value
 from drkit.steps.source import Details
 from drkit.vault.points.descriptor import SourceTraits
 
-DATABASE_TRAITS = SourceTraits(
-    group=DATABASES, selectors=(DATABASES,), snapshot_at_start=True, removable=True, listed_through=("manifests",)
-)
+DATABASE_TRAITS = SourceTraits(group=DATABASES, snapshot_at_start=True, removable=True, listed_through=("manifests",))
 # An unreachable server is recorded as one failed database, which also stands for its roles.
-GLOBALS_TRAITS = SourceTraits(
-    group=DATABASES, selectors=(DATABASES, "database"), removable=True, listed_through=("manifests", "database")
-)
+GLOBALS_TRAITS = SourceTraits(group=DATABASES, removable=True, listed_through=("manifests", "database"))
 PUBLIC_PROPERTIES = ("owner", "provider", "collate", "ctype", "locale", "tablespace", "connection_limit", "privileges")
 """A database's settings and its comment may hold secrets."""
 

@@ -58,8 +58,6 @@ class SourceTraits(Value):
 
     group: str = CLUSTER
     """``cluster`` or ``databases``: the sources of a group share a schedule, and retention counts them together."""
-    selectors: tuple[str, ...] = ()
-    """The words besides the kind's name by which ``--only`` selects all sources of the kind."""
     snapshot_at_start: bool = False
     """Whether the data is from the time when reading started, not from when it ended."""
     usable_if_partial: bool = False

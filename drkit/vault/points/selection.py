@@ -39,7 +39,8 @@ def matches_selector(source: SourceEntry, selector: str) -> bool:
         return True
     kind, slash, name = selector.partition("/")
     if not slash:
-        return kind in {source.kind, *source.traits.selectors}
+        names_databases = DATABASES in {kind, f"{kind}s"}  # the group, in singular or plural
+        return source.kind == kind or (names_databases and source.traits.group == DATABASES)
     if kind not in {source.kind, f"{source.kind}s"}:
         return False
     path = source.name.partition("/")[2]
