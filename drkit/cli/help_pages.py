@@ -22,17 +22,17 @@ from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 _COMMAND_GROUPS = {
     "Set up": "init check keys",
     "Back up": "backup verify points prune accept-loss vault",
-    "Restore": "restore runbook",
-    "Rehearse": "drill audit lab",
+    "Restore": "restore restore-table extract teardown runbook",
+    "Rehearse": "rehearse drill audit lab",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",
 }
 _OPTION_GROUPS = {
     "restore": {
-        "What to restore": "--point --at --only --table --where --path --volumes --mode",
-        "Where to restore": "--to --into --as --namespace --rehearsal",
-        "Safety": "--plan --resume --strict --confirm --accept-incomplete --accept-data-loss",
+        "What to restore": "--point --at --only --path --volumes --mode",
+        "Where to restore": "--to --namespace",
+        "Safety": "--plan --resume --strict --confirm --accept-data-loss",
         "The old cluster": "--switch-off --replace --old-is-dead",
-        "Rarely needed": "--from-vault --expect-point --destroy --reap",
+        "Rarely needed": "--from-vault --expect-point",
     },
 }
 _COMMON_OPTIONS = {"Common options": "--config --json --verbose --debug --help"}

@@ -18,6 +18,7 @@ from drkit.cli import (
     init,
     keys,
     points,
+    rehearse,
     restore,
     runbook,
     schedule,
@@ -46,6 +47,7 @@ backup.add_to(app)
 points.add_to(app)
 verify.add_to(app)
 restore.add_to(app)
+rehearse.add_to(app)
 vault.add_to(app)
 status.add_to(app)
 drill.add_to(app)

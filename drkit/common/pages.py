@@ -22,6 +22,12 @@ def render_page(template: str, /, **values: object) -> str:
     return _environment().get_template(template).render(values)
 
 
+def compile_templates(*templates: str) -> None:
+    """Do the slow part of ``render_page`` in advance."""
+    for template in templates:
+        _environment().get_template(template)
+
+
 @cache
 def _environment() -> Environment:
     import jinja2  # noqa: PLC0415 - slow to import

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import TypeVar
 
 from drkit.common import process
 from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
+C = TypeVar("C", bound=Sized)
+_FIRST_INTERVAL, _MAX_INTERVAL = 0.1, 5.0
 
 _logger = logging.getLogger(__name__)
 
@@ -64,3 +66,20 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
 
 def _describe(subject: str, reason: NotReady) -> str:
     return f"{subject}: {reason}" if str(reason) else subject
+
+
+def poll_with_backoff(read_pending: Callable[[], C], *, seconds: float, items: int | None = None) -> C:
+    """Repeat an expensive call at growing intervals until nothing is pending, and return its last result.
+
+    Args:
+        items: how many are pending at first. If given, ``seconds`` start again whenever that number changes.
+    """
+    deadline, interval = time.monotonic() + seconds, _FIRST_INTERVAL
+    while pending := read_pending():
+        if items is not None and items != len(pending):
+            deadline, interval, items = time.monotonic() + seconds, _FIRST_INTERVAL, len(pending)
+        elif time.monotonic() >= deadline:
+            break
+        process.pause(min(interval, max(deadline - time.monotonic(), _FIRST_INTERVAL)))
+        interval = min(2 * interval, _MAX_INTERVAL)
+    return pending

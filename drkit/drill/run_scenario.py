@@ -56,8 +56,8 @@ from drkit.drill.snapshot import ClusterSnapshot, take_snapshot
 from drkit.drill.target_cluster import DrillCluster, find_stand_ins
 from drkit.drill.verdict import Verdict
 from drkit.providers.provider import TargetHealth
-from drkit.restore.attempt import running_restores
 from drkit.sources.kinds import backed_up_names
+from drkit.steps.target_lock import running_restores
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog
 from drkit.vault.points.catalog import Catalog

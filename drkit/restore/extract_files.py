@@ -1,235 +1,139 @@
-"""``drkit restore --into``: extract archives to a local directory, for inspection or a manual restore."""
+"""Getting data out of the backups without a full restore: ``drkit extract`` and ``drkit restore-table``."""
 
 from __future__ import annotations
 
-import errno
-import functools
 import os
-import posixpath
-import shutil
-import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from pathlib import Path
 
-from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import state, tar
-from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.common.progress import Reporter, Task
-from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput
-from drkit.sources.objects import partial_manifests, read_export
-from drkit.sources.objects.details import ExportDetails
-from drkit.sources.volumes.volume_files import ArchiveSubset, list_volume_files
-from drkit.vault.points import archive_names
-from drkit.vault.points.archive_reader import open_checked, stream_archive
-from drkit.vault.points.descriptor import SourceEntry
+from drkit.common import state
+from drkit.common.errors import TargetNotEmpty, UsageError
+from drkit.common.progress import Reporter
+from drkit.common.values import Value
+from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
+from drkit.restore.planner import planned_sources, recovery_plan
+from drkit.restore.request_checks import check_options, get_target
+from drkit.sources.kinds import kind_of
+from drkit.steps.extraction import ExtractCall, archive_file_name
+from drkit.steps.request import RestoreRequest, TableRequest
+from drkit.steps.restorer import RestoredTable, TableRestorer
+from drkit.steps.step import RestorePlan
+from drkit.vault.points.archive_names import slug
 from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.selection import require_configured_vaults
+from drkit.vault.site import Site
 from drkit.vault.vault import Vault
 
-_BLOCK_BYTES = 256 * 1024
-_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_NEW_FILE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-_OWNER_BITS = 0o700
-_UNPACK_VOLUME_SCRIPT = """set -e; umask 077; cd "$1"; shift
-tar --extract --file=- --no-same-owner --no-same-permissions
-chmod -R u+rwX,go= .
-for name; do rm -- "./$name"; done
-sync -f ."""
+
+class ExtractedFiles(Value):
+    """The result of ``drkit extract``: one file or directory for each source."""
+
+    files: tuple[Path, ...]
+    warnings: tuple[str, ...]
+
+
+def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Reporter) -> ExtractedFiles:
+    """Write the selected sources into a directory, for inspection or a manual restore."""
+    warnings: list[str] = []
+
+    def warn(warning: str) -> None:
+        warnings.append(warning)
+        reporter.warn(warning)
+
+    with ExitStack() as stack:
+        backups = _open_newest_state(site, request, reporter, stack)
+        selection = backups.select(request, request.only)
+        require_configured_vaults(selection.chosen, site.vaults)
+        copies = backups.copies(selection.chosen)
+        for warning in dict.fromkeys(
+            (*selection.warnings, *backups.warnings, *other_vault_warnings(request, selection.chosen))
+        ):
+            warn(warning)
+        files = extract_sources(directory, copies, backups.vaults, reporter, warn, paths=request.paths)
+    return ExtractedFiles(files=tuple(files), warnings=tuple(warnings))
+
+
+def restore_table(site: Site, request: RestoreRequest, table: TableRequest, reporter: Reporter) -> RestoredTable:
+    """Restore one table beside the live one: in the request's target or, without one, where it was backed up."""
+    if request.target:
+        get_target(site.config, request.target)
+    with ExitStack() as stack:
+        backups = _open_newest_state(site, request, reporter, stack)
+        selection = backups.select(request, request.only, with_removed=True)
+        restorers = ((choice, kind_of(choice.source).restorer) for choice in selection.chosen)
+        databases = [(choice, restorer) for choice, restorer in restorers if isinstance(restorer, TableRestorer)]
+        if len(databases) != 1:
+            raise UsageError(
+                f"--only {' '.join(request.only)} selects {len(databases)} databases", "name one: --only database/NAME"
+            )
+        ((choice, restorer),) = databases
+        plan = RestorePlan(cluster=site.config.cluster.name, request=request, sources=planned_sources([choice]))
+        context = backups.context(plan, stack)
+        for warning in (*selection.warnings, *backups.warnings):
+            reporter.warn(warning)
+        with reporter.task(f"restoring {table.table}") as task:
+            return context.sources.with_fallback(
+                lambda: restorer.restore_table(context, choice.source.name, table, task), reporter.warn
+            )
+
+
+def _open_newest_state(site: Site, request: RestoreRequest, reporter: Reporter, stack: ExitStack) -> Backups:
+    """Return the backups, including what recovery steps add until the stack is closed."""
+    check_options(request)
+    backups = open_backups(site, request, reporter)
+    if request.accept_data_loss:
+        backups = backups.in_configured_vaults()
+    stack.callback(remove_unused_recoveries)
+    backups.recover(backups.context(recovery_plan(site.config, request), stack))
+    return backups
 
 
 def extract_sources(
     directory: Path,
-    sources: Sequence[SourceEntry],
+    copies: SourceCopies,
     vaults: Mapping[str, Vault],
     reporter: Reporter,
     warn: Callable[[str], None] | None = None,
     *,
-    volume_paths: Sequence[str] = (),
+    paths: Sequence[str] = (),
 ) -> list[Path]:
-    """Extract each source atomically to its own file or directory, readable only by the owner.
-
-    ``sources`` may list several copies of a source. The first readable one is extracted, and each fallback is reported
-    to ``warn`` (default: the reporter). With ``volume_paths``, these files of a volume are unpacked instead of its tar.
+    """Extract the first readable copy of each source, or only ``paths`` inside it, to its own file or directory.
 
     Raises:
         TargetNotEmpty: an output path exists, or another drkit process is writing to the directory.
         VerificationFailed: an archive does not match its checksum.
     """
+    warn = warn or reporter.warn
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    copies = SourceCopies(sources)
-    paths = {name: directory / output_name(source) for name, source in copies.items()}
-    extractors = dict(_DIRECTORY_EXTRACTORS)
-    if volume_paths:
-        extractors["volumes"] = functools.partial(_extract_volume_files, volume_paths)
-        paths = {name: directory / archive_names.slug(name) for name in copies}
+    outputs = {
+        name: directory / (slug(name) if paths or kind_of(source).restorer.unpacks else archive_file_name(source))
+        for name, source in copies.items()
+    }
 
     def write(name: str) -> None:
-        source = copies[name]
         with reporter.task(name) as task:
-            if source.kind == "manifests":
-                _extract_manifests(vaults, source, paths[name], warn or reporter.warn)
-                return
-            extractors.get(source.kind, _extract_file)(vaults[source.vault], source, paths[name], task)
+            extraction = ExtractCall(
+                source=copies[name], vaults=vaults, output=outputs[name], paths=paths, task=task, warn=warn
+            )
+            kind_of(copies[name]).restorer.extract(extraction)
 
-    # Without the lock, a concurrent run would delete this run's partial files as leftovers.
-    with state.exclusive_lock(
-        f"into-{archive_names.slug(str(directory.resolve()))}",
-        "drkit restore --into",
+    with _lock_directory(directory):
+        if existing := ", ".join(str(path) for path in outputs.values() if os.path.lexists(path)):
+            raise TargetNotEmpty(f"{existing} already exists; nothing was written", "choose an empty directory")
+        for name in copies:
+            copies.with_fallback(partial(write, name), warn)
+        state.sync_directory(directory)
+    return list(outputs.values())
+
+
+def _lock_directory(directory: Path) -> AbstractContextManager[None]:
+    """Without the lock, a concurrent run would delete this run's partial files as leftovers."""
+    return state.exclusive_lock(
+        f"into-{slug(str(directory.resolve()))}",
+        "drkit extract",
         0,
         lambda holder: TargetNotEmpty(f"{directory} is being written to by {holder}", "choose another directory"),
         lambda _: None,
-    ):
-        existing = [str(path) for path in paths.values() if os.path.lexists(path)]
-        if existing:
-            raise TargetNotEmpty(
-                f"{', '.join(existing)} already exists; nothing was written", "choose an empty directory"
-            )
-        for name in copies:
-            copies.with_fallback(functools.partial(write, name), warn or reporter.warn)
-        state.sync_directory(directory)
-    return list(paths.values())
-
-
-def output_name(source: SourceEntry) -> str:
-    """Return the name of the file or directory to which a source is extracted."""
-    name = archive_names.slug(source.name)
-    return name if source.kind in {"manifests", *_DIRECTORY_EXTRACTORS} else f"{name}-{source.file}"
-
-
-def _extract_file(vault: Vault, source: SourceEntry, path: Path, task: Task) -> None:
-    partial = path.with_name(f".{path.name}.partial")
-    try:
-        handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
-        with os.fdopen(handle, "wb") as file:
-            stream_archive(vault, source, file.write, task)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
-
-
-def _extract_manifests(
-    vaults: Mapping[str, Vault], source: SourceEntry, path: Path, warn: Callable[[str], None]
-) -> None:
-    earlier = partial_manifests.earlier_files(vaults, source, warn)
-    with open_checked(vaults[source.vault], source) as reader:
-        read_export.extract_export(reader.read, ExportDetails.of(source), path, earlier)
-
-
-@contextmanager
-def _atomic_directory(path: Path) -> Iterator[Path]:
-    """Yield an empty temporary directory, and rename it to ``path`` on success."""
-    partial = path.with_name(f".{path.name}.partial")
-    _remove_tree(partial)  # left over from a killed run
-    partial.mkdir(mode=0o700)
-    try:
-        yield partial
-        partial.rename(path)
-    finally:
-        _remove_tree(partial)
-
-
-def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
-    with _atomic_directory(path) as partial, open_checked(vault, source) as reader:
-        unpack_node_files(reader, partial)
-
-
-def _extract_volume_files(names: Sequence[str], vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
-    """Unpack files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
-    files = list_volume_files(vault, source, names)
-    types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
-    subset = ArchiveSubset(
-        vault, source, {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
     )
-    with _atomic_directory(path) as partial:
-        argv = ["sh", "-c", _UNPACK_VOLUME_SCRIPT, "sh", str(partial.absolute()), *subset.link_targets]
-        LocalNode(str(path)).pipe(argv, subset.blocks(), size=subset.size)
-
-
-def _remove_tree(directory: Path) -> None:
-    """Remove a tree that may contain read-only directories."""
-    for path, _, _ in os.walk(directory):
-        Path(path).chmod(0o700)
-    shutil.rmtree(directory, ignore_errors=True)
-
-
-_DIRECTORY_EXTRACTORS: dict[str, Callable[[Vault, SourceEntry, Path, Task], None]] = {
-    "server-files": _extract_server_files,
-}
-
-
-def unpack_node_files(source: TarInput, into: Path) -> list[Path]:
-    """Unpack a node's files with ``into`` as their root, and return the written files.
-
-    Each path component is opened without following symlinks, so nothing can be written outside ``into``, even through a
-    link that is created concurrently. Symlinks are rewritten to stay inside. Only the owner's permission bits are
-    preserved; ownership is not.
-
-    Raises:
-        TargetNotEmpty: ``into`` is not empty. Nothing was written.
-        VerificationFailed: the archive is corrupt or malicious. Earlier entries stay on disk.
-    """
-    into.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if any(into.iterdir()):
-        raise TargetNotEmpty(f"{into} is not empty; nothing was written", "choose an empty directory")
-    written: list[Path] = []
-    modes: dict[str, int] = {}
-    root = os.open(into, _DIRECTORY_FLAGS)
-    try:
-        for entry, content in tar.read_tar(source):
-            _write_entry(root, entry, content)
-            if entry.kind is EntryType.DIRECTORY:
-                modes[entry.name] = entry.mode
-            else:
-                written.append(into / entry.name)
-        # Set directory modes last and innermost first, because a directory may be read-only.
-        for name in sorted(modes, reverse=True):
-            with ExitStack() as stack:
-                os.fchmod(_open_directory(stack, root, name.split("/")), modes[name] & _OWNER_BITS | 0o500)
-    except OSError as error:
-        if error.errno in {errno.ELOOP, errno.ENOTDIR, errno.EEXIST, errno.EISDIR}:
-            raise VerificationFailed(f"the archive has conflicting paths: {error.filename}") from error
-        raise
-    finally:
-        os.close(root)
-    state.sync_directory(into)
-    return written
-
-
-def _open_directory(stack: ExitStack, root: int, parts: list[str]) -> int:
-    """Open a directory under ``root``, creating missing components."""
-    current = root
-    for part in parts:
-        with suppress(FileExistsError):
-            os.mkdir(part, mode=0o700, dir_fd=current)
-        current = os.open(part, _DIRECTORY_FLAGS, dir_fd=current)
-        stack.callback(os.close, current)
-    return current
-
-
-def _write_entry(root: int, entry: TarEntry, content: EntryReader) -> None:
-    *parts, basename = entry.name.split("/")
-    with ExitStack() as stack:
-        match entry.kind:
-            case EntryType.DIRECTORY:
-                _open_directory(stack, root, [*parts, basename])
-            case EntryType.FILE:
-                handle = os.open(basename, _NEW_FILE_FLAGS, mode=0o600, dir_fd=_open_directory(stack, root, parts))
-                with os.fdopen(handle, "wb") as file:
-                    while block := content.read(_BLOCK_BYTES):
-                        file.write(block)
-                    file.flush()
-                    os.fchmod(file.fileno(), entry.mode & _OWNER_BITS)
-                    os.fsync(file.fileno())
-            case EntryType.SYMLINK:
-                os.symlink(confine_link(entry.name, entry.target), basename, dir_fd=_open_directory(stack, root, parts))
-            case EntryType.OTHER:
-                raise VerificationFailed(f"archive entry {entry.name!r} is not a file, directory or symlink")
-
-
-def confine_link(name: str, target: str) -> str:
-    """Return a relative symlink target that resolves to the same file and cannot escape the root."""
-    parent = posixpath.dirname(f"/{name}")
-    resolved = posixpath.normpath(posixpath.join(parent, target))
-    return posixpath.relpath("/" + resolved.lstrip("/"), parent)

@@ -1,65 +1,24 @@
-"""What ``--replace``, ``--switch-off`` and ``--old-is-dead`` do to the old cluster, and when.
+"""What ``--replace``, ``--switch-off`` and ``--old-is-dead`` do to the old cluster.
 
-Two clusters must never write at the same time. The functions are in the order in which a restore calls them.
-``old_cluster`` weighs the evidence. ``drkit.providers.hetzner.old_servers`` selects the servers and acts on them.
+Two clusters must never write at the same time. ``old_cluster`` weighs the evidence, ``step_order`` decides when to
+fence, and ``drkit.providers.hetzner.old_servers`` selects the servers and acts on them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from enum import Enum, auto
-from typing import Any
+from abc import abstractmethod
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
 
-from drkit.common.config.sections import Target
-from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty, UsageError
-from drkit.providers.provider import DesiredResources, Provider
+from drkit.cluster.kube import kubeconfig
+from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
 from drkit.restore import old_cluster
-from drkit.restore.request import RestoreRequest
-from drkit.steps.executor import StepCall
-
-StepResults = Mapping[str, Mapping[str, Any]]
-
-
-FENCE = "fence"
-"""The id and action of the step that powers off the old servers."""
-
-
-class FenceTiming(Enum):
-    """The place of the ``fence`` step in the plan of a full restore."""
-
-    FIRST = auto()
-    """After the preflight checks, and before anything is created."""
-    LAST = auto()
-    """After the data is verified, and before old volumes are reattached and workloads resume."""
-    NEVER = auto()
-
-
-def require_replaceable(request: RestoreRequest, name: str, target: Target) -> None:
-    """Raise ``UsageError`` for ``--replace`` with a target that consists of existing machines."""
-    if request.replace and not target.creates_servers:
-        raise UsageError(f"--replace: target {name} uses existing servers, which keep their names")
-
-
-def reject_replacing_rehearsal(request: RestoreRequest) -> None:
-    """Raise ``UsageError`` for ``--replace`` in a rehearsal."""
-    if request.replace and request.is_rehearsal:
-        raise UsageError("--rehearsal: --replace would take the names of the live cluster's servers")
-
-
-def fence_timing(request: RestoreRequest) -> FenceTiming:
-    """Return when the old servers are powered off."""
-    if request.is_rehearsal:  # it runs next to the live cluster
-        return FenceTiming.NEVER
-    # The old servers' names can be reused only once those servers are off.
-    return FenceTiming.FIRST if request.replace else FenceTiming.LAST
-
-
-def fence_title(request: RestoreRequest) -> str:
-    """Return the title of the ``fence`` step."""
-    if request.old_is_dead:
-        return "skip fencing (--old-is-dead)"
-    return "check that the old cluster is dead, or power it off"
+from drkit.steps.request import RestoreRequest
+from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.step_results import StepResult
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
 
 
 def check_takeover(request: RestoreRequest, health_urls: Sequence[str]) -> str:
@@ -68,14 +27,14 @@ def check_takeover(request: RestoreRequest, health_urls: Sequence[str]) -> str:
     Raises:
         TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
     """
-    urls = health_urls if request.replace or request.old_is_dead else ()
+    urls = health_urls if request.replace_servers or request.old_is_dead else ()
     serving = ", ".join(map(str, old_cluster.probe_health_urls(urls)))
     if serving and not (request.switch_off or request.old_is_dead):
         raise TargetNotEmpty(
             f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
-            "to test a restore beside it, use --rehearsal 4h instead; to give it up, add --switch-off",
+            "to test a restore beside it, use drkit rehearse start instead; to give it up, add --switch-off",
         )
-    if request.replace:
+    if request.replace_servers:
         action = "--replace powers off the old servers before anything is restored"
     elif request.switch_off:
         action = "--switch-off powers off the old servers once the data is restored"
@@ -86,80 +45,126 @@ def check_takeover(request: RestoreRequest, health_urls: Sequence[str]) -> str:
     return f"{action}; data written since the backup will be missing from the new cluster"
 
 
-def powers_off_after_loading(request: RestoreRequest) -> bool:
-    """Return whether the old cluster may still run, and hold all its data, while the backup is loaded."""
-    return request.switch_off and not request.replace
+class FencedCluster(StepResult):
+    """The old servers that are powered off."""
+
+    unmasked = ("powered_off",)
+
+    powered_off: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class Fence:
-    """The checks on the old cluster during one restore, and the step that powers it off.
+class Fence(Step):
+    """Ensures that the old cluster is off. Even without traffic, it would keep running jobs and backups."""
 
-    Attributes:
-        desired: the resources of the restore, which also name the old servers.
-        probe: collects the evidence, given the results of the completed steps.
-    """
+    action = "fence"
+    title = "check that the old cluster is dead, or power it off"
+    category = StepCategory.TRAFFIC
+    always_run = True
 
-    request: RestoreRequest
-    provider: Provider
-    desired: DesiredResources
-    probe: Callable[[StepResults], old_cluster.OldClusterState]
+    old_is_dead: bool = False
+    """Only for the title: the option may also be given with ``--resume``."""
 
-    def preflight(self, results: StepResults) -> None:
-        """Raise ``PreflightFailed`` before the first step if the old cluster cannot be powered off in time."""
-        if self.request.old_is_dead or self.request.is_rehearsal:
-            return
-        # The cloud controller of the new cluster takes over such a load balancer as soon as it starts.
-        takes_traffic_early = self.desired.balancer is not None and self.desired.balancer.managed_by_cluster
-        is_late = fence_timing(self.request) is FenceTiming.LAST
-        self.require_fenceable(results, must_be_off=takes_traffic_early and is_late)
+    def describe(self) -> str:
+        return "skip fencing (--old-is-dead)" if self.old_is_dead else self.title
 
-    def require_fenceable(self, results: StepResults, *, must_be_off: bool = False) -> old_cluster.OldClusterState:
-        """Check that the old cluster is dead or may be powered off, and return the evidence.
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        if not context.request.old_is_dead:
+            _require_fenceable(
+                context, must_be_off=_has_managed_balancer(context) and not context.request.replace_servers
+            )
 
-        Args:
-            must_be_off: the old cluster has to be off before the new one starts.
-
-        Raises:
-            PreflightFailed: the old cluster is alive, or its state is unknown.
-        """
-        state = self.probe(results)
-        may_switch_off = self.request.replace or self.request.switch_off
-        blocker = old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off)
-        if blocker is not None:
-            raise PreflightFailed(*blocker)
-        return state
-
-    def run(self, call: StepCall) -> dict[str, Any]:
-        """Ensure that the old cluster is off. Even without traffic, it would keep running jobs and backups.
-
-        Raises:
-            PreflightFailed: the old cluster is alive and cannot be powered off, or its state is unknown.
-            ProviderFailed: powering off a server failed.
-        """
-        if self.request.old_is_dead:
+    def run(self, call: StepCall) -> FencedCluster:
+        if call.context.request.old_is_dead:
             call.note("the old cluster was not checked or fenced (--old-is-dead)")
-            return {"old_is_dead": True}
+            return FencedCluster(skipped=True)
         # Check before powering anything off: partial fencing would leave users without any working cluster.
-        state = self.require_fenceable(call.results)
+        state = _require_fenceable(call.context)
+        infrastructure = call.context.shared(Infrastructure)
         try:
-            fenced = self.provider.fence(self.desired)
+            fenced = infrastructure.provider.fence(infrastructure.desired)
         except ProviderFailed as error:
             error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
             raise
-        responding = old_cluster.probe_endpoints(state.responding)
-        for endpoint in responding:
+        for endpoint in old_cluster.probe_endpoints(state.responding):
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
-        return {
-            "unresponsive": [str(endpoint) for endpoint in state.endpoints if endpoint not in responding],
-            "powered_off": [server.name for server in fenced if server.exists and server.off],
-        }
+        return FencedCluster(powered_off=tuple(server.name for server in fenced if server.exists and server.off))
 
-    def require_still_dead(self, results: StepResults) -> None:
-        """Raise ``PreflightFailed`` before traffic is moved if the old cluster has come back since it was fenced."""
-        if self.request.old_is_dead:
-            return
-        fenced = results.get(FENCE, {}).get("powered_off", ())
-        blocker = old_cluster.find_cutover_blocker(self.probe(results), fenced)
-        if blocker is not None:
-            raise PreflightFailed(*blocker)
+
+class MovedTraffic(StepResult):
+    """The addresses at which users reach the new cluster."""
+
+    addresses: tuple[str, ...] = ()
+    is_new_entry: bool = False
+    """No user knows these addresses yet."""
+
+
+class CutoverStep(Step):
+    """A step that sends users to the new cluster. It fails if the old one has come back since it was fenced."""
+
+    category = StepCategory.TRAFFIC
+
+    def run(self, call: StepCall) -> MovedTraffic:
+        if not call.context.request.old_is_dead:
+            fenced = [name for result in call.context.results_of(FencedCluster) for name in result.powered_off]
+            if blocker := old_cluster.find_cutover_blocker(probe_old_cluster(call.context), fenced):
+                raise PreflightFailed(*blocker)
+        return self.move_traffic(call)
+
+    @abstractmethod
+    def move_traffic(self, call: StepCall) -> MovedTraffic: ...
+
+
+def _require_fenceable(context: RestoreContext, *, must_be_off: bool = False) -> old_cluster.OldClusterState:
+    """Return the evidence, or raise ``PreflightFailed`` unless the old cluster is dead or may be powered off."""
+    state = probe_old_cluster(context)
+    may_switch_off = context.request.replace_servers or context.request.switch_off
+    if blocker := old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off):
+        raise PreflightFailed(*blocker)
+    return state
+
+
+def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
+    """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses."""
+    infrastructure, cluster = context.shared(Infrastructure), context.config.cluster
+    path = cluster.kubeconfig
+    api = kubeconfig.load_kubeconfig(path).server if isinstance(path, Path) and path.exists() else ""
+    hosts = infrastructure.provider.server_addresses(infrastructure.desired).union(
+        context.shared(TargetMachines).addresses(), *(moved.addresses for moved in context.results_of(MovedTraffic))
+    )
+    new_addresses = frozenset(address for host in hosts for address in old_cluster.resolve_host(host))
+    candidates = old_cluster.list_old_endpoints(cluster, api, context.topology, old_cluster.resolve_host)
+    probed = tuple(endpoint for endpoint in candidates if not endpoint.addresses & new_addresses)
+    address_reused = len(probed) < len(candidates)
+    urls = [health.url for health in context.config.health]
+    is_conclusive = partial(
+        old_cluster.is_timeout_conclusive, routes=old_cluster.read_routes(), has_health_urls=bool(urls)
+    )
+    answers = () if _may_have_traffic(context, address_reused=address_reused) else old_cluster.probe_health_urls(urls)
+    return old_cluster.OldClusterState(
+        probed,
+        old_cluster.probe_endpoints(probed),
+        infrastructure.provider.old_server_statuses(infrastructure.desired),
+        address_reused=address_reused,
+        inconclusive=tuple(endpoint for endpoint in probed if not any(map(is_conclusive, endpoint.addresses))),
+        serving=tuple(answer for answer in answers if answer.address not in new_addresses),
+    )
+
+
+def _may_have_traffic(context: RestoreContext, *, address_reused: bool) -> bool:
+    """Return whether the new cluster may answer the health URLs already, at an old address or through a CDN."""
+    started = [step for step in context.plan.steps if step.id in context.started or step.id in context.results]
+    for step in started:
+        result = context.results.get(step.id)
+        if isinstance(step, CutoverStep) and not (isinstance(result, MovedTraffic) and result.is_new_entry):
+            return True
+    inherits_address = (
+        address_reused or context.shared(Infrastructure).desired.replace or _has_managed_balancer(context)
+    )
+    return inherits_address and any(step.starts_pods for step in started)
+
+
+def _has_managed_balancer(context: RestoreContext) -> bool:
+    """Return whether the new cluster's cloud controller takes over the load balancer as soon as it starts."""
+    balancer = context.shared(Infrastructure).desired.balancer
+    return balancer is not None and balancer.managed_by_cluster

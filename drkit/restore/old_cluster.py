@@ -33,8 +33,8 @@ OLD_IS_DEAD_HINT = (
 )
 POWER_OFF_HINT = f"power off the old servers; {OLD_IS_DEAD_HINT}"
 SWITCH_OFF_HINT = (
-    "to test a restore next to the old cluster, add --rehearsal 4h. To replace it, add --switch-off: its servers are"
-    " powered off once all data is restored, and writes since the backup remain only on their disks"
+    "to test a restore next to the old cluster, use drkit rehearse start. To replace it, add --switch-off: its servers"
+    " are powered off once all data is restored, and writes since the backup remain only on their disks"
 )
 
 

@@ -1,232 +1,155 @@
-"""The plan actions that provision servers (``network``, ``server``, ``mark``) and the checks on old and new ones.
+"""The steps that create the network and the servers, or that reach an existing cluster.
 
-The actions are idempotent, because every created resource is labeled with the restore id. They also report which
-external settings still refer to the old addresses.
+They are idempotent, because every created resource is labeled with the restore id. They also report which external
+settings still refer to the old addresses.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
 from typing import Any
 
-from drkit.cluster.kube import kubeconfig
+from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import Node
-from drkit.common import process
-from drkit.common.config.sections import Target
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.providers import factory, first_boot
-from drkit.providers.provider import ADOPTED, CREATED, DesiredFirewall, DesiredResources, Provider, ProvisionedServer
-from drkit.providers.resource_planner import for_rehearsal, plan_resources
-from drkit.restore import old_cluster
-from drkit.restore.context import RestoreContext
-from drkit.restore.fencing import Fence
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, SERVER, SSH
-from drkit.sources.k3s import cluster_topology, details
-from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.node_replacement import NewNode, ip_family
-from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes, server_from_result, server_to_result
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import NodeDetails, ReattachDetails, RestorePlan, Role
+from drkit.common.waiting import NotReady, wait_for
+from drkit.providers import first_boot, naming
+from drkit.providers.provider import ADOPTED, DesiredFirewall, ProvisionedServer
+from drkit.steps.plan_contents import PlannedMachine, Role
+from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.request import RestoreMode
+from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.target.admin_api import admin_api
+from drkit.target.infrastructure import HETZNER, Infrastructure
+from drkit.target.machines import CreatedServer, NewNode, TargetMachines, ip_family, server_step_id
 
 BOOT_SECONDS = 600.0
 """How long a running server may take to accept SSH and get its private address."""
 _SSH_TIMEOUT_SECONDS = 30.0
-_POLL_SECONDS = 1.0
 
 
-@dataclass(frozen=True)
-class Infrastructure:
-    """Shared state of the steps that provision servers and move traffic.
-
-    Attributes:
-        desired: the resources that should exist at the provider.
-        topology: the backed-up topology; empty if there is none.
-        started_steps: the ids of the steps that earlier attempts started.
-    """
-
-    context: RestoreContext
-    machines: TargetMachines
-    provider: Provider
-    desired: DesiredResources
-    topology: Mapping[str, Any]
-    started_steps: frozenset[str] = frozenset()
-
-    @property
-    def fence(self) -> Fence:
-        return Fence(self.context.plan.request, self.provider, self.desired, self.probe_old_cluster)
-
-    def provider_name(self, machine: str) -> str:
-        """Return the provider's name for a machine of the plan."""
-        return next(server.name for server in self.desired.servers if server.node_name == machine)
-
-    def old_addresses(self, machine: str) -> list[str]:
-        """Return the Kubernetes addresses of the old node that a machine replaces."""
-        node = self.machines.planned[machine].node
-        matches = (entry for entry in self.topology.get("nodes") or () if entry["name"] == node)
-        old_node: Mapping[str, Any] = next(matches, {})
-        addresses = old_node.get("addresses") or ()
-        return [entry["address"] for entry in addresses if entry["type"] in {"ExternalIP", "InternalIP"}]
-
-    def old_interface_addresses(self, machine: str) -> set[str]:
-        """Return the addresses on the old node's interfaces, which Kubernetes may not have listed."""
-        return inventory.host_addresses((self.topology.get("hosts") or {}).get(self.machines.planned[machine].node, {}))
-
-    def probe_old_cluster(self, results: Mapping[str, Mapping[str, Any]]) -> old_cluster.OldClusterState:
-        """Collect evidence about the old cluster without changing anything.
-
-        Args:
-            results: the results of the completed steps, which show whether new machines have reused old addresses.
-        """
-        config = self.context.config.cluster
-        path = config.kubeconfig
-        api = kubeconfig.load_kubeconfig(path).server if isinstance(path, Path) and path.exists() else ""
-        ingress = results.get(cluster_plan.BALANCER, {}).get("addresses") or ()
-        hosts = self.provider.server_addresses(self.desired) | self.machines.addresses(results) | {*ingress}
-        new_addresses = frozenset(address for host in hosts for address in old_cluster.resolve_host(host))
-        candidates = old_cluster.list_old_endpoints(config, api, self.topology, old_cluster.resolve_host)
-        probed = tuple(endpoint for endpoint in candidates if not endpoint.addresses & new_addresses)
-        address_reused = len(probed) < len(candidates)
-        urls = [health.url for health in self.context.config.health]
-        is_conclusive = partial(
-            old_cluster.is_timeout_conclusive, routes=old_cluster.read_routes(), has_health_urls=bool(urls)
+def provision_steps(draft: PlanDraft) -> list[Step]:
+    """Return the steps after which all machines of a rebuild accept SSH."""
+    if not draft.target.creates_servers:
+        return [CreateServer(machine=machine, exists=True) for machine in draft.machines]
+    is_hetzner = draft.target.provider == HETZNER
+    if is_hetzner and draft.request.is_rehearsal and draft.target.network is None:
+        draft.warn(
+            "the rehearsal uses the private network from the backup, which the live cluster may share;"
+            f" to use another one, set targets.{draft.request.target}.network"
         )
-        may_have_traffic = self._may_have_traffic(results, address_reused=address_reused)
-        answers = () if may_have_traffic else old_cluster.probe_health_urls(urls)
-        return old_cluster.OldClusterState(
-            probed,
-            old_cluster.probe_endpoints(probed),
-            self.provider.old_server_statuses(self.desired),
-            address_reused=address_reused,
-            inconclusive=tuple(endpoint for endpoint in probed if not any(map(is_conclusive, endpoint.addresses))),
-            serving=tuple(answer for answer in answers if answer.address not in new_addresses),
+    network = CreateNetwork(firewall=is_hetzner and bool(fields.items(draft.topology, "hetzner", "servers")))
+    if is_hetzner and not network.firewall:
+        draft.warn(
+            "the new servers get no firewall, because the backup has no record of the old Hetzner servers (see"
+            " cluster.token): API (6443/tcp), kubelet (10250/tcp) and VXLAN (8472/udp) will be public; create a"
+            f" firewall in Hetzner's console and apply it to the label selector {naming.CREATED_BY}"
         )
-
-    def _may_have_traffic(self, results: Mapping[str, Mapping[str, Any]], *, address_reused: bool) -> bool:
-        """Return whether the new cluster may answer the health URLs already, at an old address or through a CDN."""
-        started, balancer = self.started_steps.union(results), self.desired.balancer
-        if cluster_plan.DNS in started:
-            return True
-        has_new_address = (
-            results.get(cluster_plan.BALANCER, {}).get("outcome") == CREATED and not self.desired.floating_ips
-        )
-        if cluster_plan.BALANCER in started and not has_new_address:
-            return True
-        inherits_address = (
-            address_reused or self.desired.replace or (balancer is not None and balancer.managed_by_cluster)
-        )
-        return inherits_address and f"{cluster_plan.START} {self.machines.first}" in started
-
-    def require_servers_exist(self, results: Mapping[str, Mapping[str, Any]]) -> None:
-        """Raise ``PreflightFailed`` if a server that an earlier attempt created no longer exists."""
-        created = {name: results.get(f"{cluster_plan.PROVISION} {name}") for name in self.machines.planned}
-        present = self.provider.server_addresses(self.desired) if any(created.values()) else frozenset()
-        missing = [
-            name for name, result in created.items() if result and server_from_result(result).address not in present
-        ]
-        if missing:
-            raise PreflightFailed(
-                f"{', '.join(missing)}: created by this restore, but no longer exists",
-                "delete the remaining resources with --destroy, then restore again without --resume",
-            )
+    return [network, *(CreateServer(machine=machine, needs=(network.id,)) for machine in draft.machines)]
 
 
-class ProvisionSteps:
-    """The actions that create the network and the servers."""
+class CheckApi(Step):
+    """The first step in a running cluster. It acquires the cluster's lease."""
 
-    def __init__(self, infra: Infrastructure) -> None:
-        self._infra = infra
+    action = "check-api"
+    title = "check that the API server responds"
+    category = StepCategory.CLUSTER
 
-    def actions(self) -> Mapping[str, StepAction]:
-        """Return the actions by name."""
-        return {
-            cluster_plan.NETWORK: StepAction(self.network, always_run=True),
-            cluster_plan.PROVISION: StepAction(self.server),
-            cluster_plan.MARK_MACHINE: StepAction(self.mark),
-        }
+    def run(self, call: StepCall) -> None:
+        admin_api(call).discover()
 
-    def preflight(self, restore_id: str, *, results: Mapping[str, Mapping[str, Any]] | None = None) -> None:
-        """Check that the resources are available and that the old cluster is not in the way.
 
-        Args:
-            results: the step results of earlier attempts.
+class CreateNetwork(Step):
+    """Creates the resources that the servers share."""
 
-        Raises:
-            PreflightFailed: a resource is unavailable, an existing host has an incompatible k3s, or the old cluster is
-                alive and cannot be fenced.
-            TargetNotEmpty: k3s has run on an existing host, or another restore owns it.
-            ConfigurationError: the target's settings contradict each other.
-            ProviderFailed: the provider does not respond.
-        """
-        infra = self._infra
-        for note in infra.provider.check(infra.desired):
-            infra.context.reporter.note(note)
-        if infra.provider.name == SSH:
-            self._check_existing_hosts(restore_id)
-        infra.fence.preflight(results or {})
+    action = "network"
+    title = "create or adopt network, subnet, firewall, SSH key and placement group"
+    category = StepCategory.MACHINES
+    always_run = True
 
-    def _check_existing_hosts(self, restore_id: str) -> None:
-        infra = self._infra
-        for name, planned in infra.machines.planned.items():
-            node = infra.machines.connect(name, infra.provider.ensure_server(infra.desired, infra.provider_name(name)))
-            try:
-                install_k3s.require_unclaimed(node, restore_id)
-                install_k3s.check_k3s_version(node, planned.role, planned.version)
-            except (NodeUnreachable, DeadlineExceeded) as error:
-                hint = error.hint if isinstance(error, NodeUnreachable) else ""
-                raise PreflightFailed(f"{error}; nothing was changed", hint) from error
+    firewall: bool = False
 
-    def network(self, call: StepCall) -> dict[str, Any]:
-        """Create or adopt the resources that the servers share."""
-        resources = self._infra.provider.ensure_shared_resources(self._infra.desired)
-        for resource in resources:
+    def describe(self) -> str:
+        return self.title if self.firewall else "create or adopt network, subnet and SSH key"
+
+    def run(self, call: StepCall) -> None:
+        infrastructure = call.context.shared(Infrastructure)
+        for resource in infrastructure.provider.ensure_shared_resources(infrastructure.desired):
             if resource.outcome == ADOPTED:
                 call.note(f"{resource.kind} {resource.name}: already exists and is adopted")
-            elif resource.kind == "network" and _has_cloud_controller(self._infra.topology):
+            elif resource.kind == "network" and _has_cloud_controller(call.context.topology):
                 call.warn(
                     f"the network {resource.name} is new: update the network and token in the Secret kube-system/hcloud"
                     " as soon as the API is up, because no pods are scheduled until Hetzner's cloud controller works"
                 )
-        return {
-            "resources": [
-                {"kind": resource.kind, "name": resource.name, "outcome": resource.outcome} for resource in resources
-            ]
-        }
 
-    def server(self, call: StepCall) -> dict[str, Any]:
-        """Create or adopt one server, wait for SSH, pin its host key and determine its addresses."""
-        planned = call.step.details_as(NodeDetails)
-        infra, name = self._infra, planned.name
-        created = infra.provider.ensure_server(infra.desired, infra.provider_name(name))
-        node = infra.machines.connect(name, created)
-        deadline = time.monotonic() + BOOT_SECONDS
-        _wait_for_ssh(node, deadline)
+
+class CreateServer(Step):
+    """Also determines the addresses that the machine has as a node."""
+
+    action = "server"
+    title = "wait for SSH and pin the host key"
+    category = StepCategory.MACHINES
+
+    machine: PlannedMachine
+    exists: bool = False
+    """The machine is one of the user's own hosts."""
+
+    @property
+    def id(self) -> str:
+        return server_step_id(self.machine.name)
+
+    def describe(self) -> str:
+        return self.title if self.exists else f"create or adopt the server; {self.title}"
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Check that the servers of earlier attempts still exist, and that the provider can create the rest."""
+        infrastructure, created = context.shared(Infrastructure), context.shared(TargetMachines).created
+        present = infrastructure.provider.server_addresses(infrastructure.desired) if created else frozenset()
+        if missing := sorted(name for name, result in created.items() if result.server.address not in present):
+            raise PreflightFailed(
+                f"{', '.join(missing)}: created by this restore, but no longer exists",
+                f"delete the remaining resources with drkit teardown --to {context.plan.target}, then restore again"
+                " without --resume",
+            )
+        for note in infrastructure.provider.check(infrastructure.desired):
+            context.reporter.note(note)
+
+    def run(self, call: StepCall) -> CreatedServer:
+        infrastructure, machines = call.context.shared(Infrastructure), call.context.shared(TargetMachines)
+        created = infrastructure.ensure_server(self.machine.name)
+        connection = machines.connect(self.machine.name, created)
+        _wait_for_ssh(connection)
 
         def trust(server: ProvisionedServer) -> None:
-            infra.machines.connect(name, server)
+            machines.connect(self.machine.name, server)
 
-        trusted = first_boot.replace_bootstrap_key(infra.provider, created, node, trust)
-        machine = _wait_for_addresses(node, planned.role, trusted, deadline)
-        old_addresses = infra.old_addresses(name)
-        for line in address_reminders(planned.node, old_addresses, machine.addresses):
+        trusted = first_boot.replace_bootstrap_key(infrastructure.provider, created, connection, trust)
+        node = _wait_for_addresses(connection, self.machine.role, trusted)
+        self._report_new_addresses(call, node.addresses)
+        return CreatedServer(server=trusted, node=node)
+
+    def _report_new_addresses(self, call: StepCall, addresses: Sequence[str]) -> None:
+        context, old_node = call.context, self.machine.old_node
+        listed = [
+            address["address"]
+            for node in fields.items(context.topology, "nodes")
+            if node["name"] == old_node
+            for address in fields.items(node, "addresses")
+            if address["type"] in {"ExternalIP", "InternalIP"}
+        ]
+        for line in address_reminders(old_node, listed, addresses):
             call.reissue(line)
-        all_old_addresses = {*old_addresses, *infra.old_interface_addresses(name)}
-        for line in firewall_warnings(infra.desired.firewalls, planned.node, all_old_addresses, machine.addresses):
+        # Kubernetes may not have listed all addresses of the node's interfaces.
+        before = {*listed, *inventory.host_addresses(fields.mapping(context.topology, "hosts", old_node))}
+        for line in firewall_warnings(context.shared(Infrastructure).desired.firewalls, old_node, before, addresses):
             call.warn(line)
-        if name == infra.machines.first:
-            for line in api_reminders(infra.context.plan.mode, machine.addresses):
+        if self.machine == context.plan.machines[0]:
+            for line in api_reminders(context.plan.mode, addresses):
                 call.reissue(line)
-        return server_to_result(trusted, machine)
-
-    def mark(self, call: StepCall) -> None:
-        """Claim a machine for this restore, unless k3s has run on it before."""
-        install_k3s.write_marker(self._infra.machines.node(call.step.details_as(NodeDetails).name, call), call.restore)
 
 
 def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
@@ -234,37 +157,31 @@ def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
     return any(str(node.get("provider_id", "")).startswith("hcloud://") for node in topology.get("nodes") or ())
 
 
-def _wait_for_ssh(node: Node, deadline: float) -> None:
-    while True:
+def _wait_for_ssh(node: Node) -> None:
+    def log_in() -> None:
         try:
             node.run(["true"], deadline=_SSH_TIMEOUT_SECONDS)
         except (NodeUnreachable, DeadlineExceeded) as error:
-            if time.monotonic() > deadline:
-                raise RestoreFailed(
-                    f"{node.name} exists, but SSH login did not succeed within {BOOT_SECONDS:.0f} s: {error}",
-                    "check the server's console, then retry with --resume or start over after --destroy",
-                ) from error
-            process.pause(_POLL_SECONDS)
-        else:
-            return
+            raise NotReady(f"{node.name} exists, but SSH login did not succeed: {error}") from error
+
+    hint = "check the server's console, then retry with --resume or start over after drkit teardown"
+    wait_for("the server to boot", log_in, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 
-def _wait_for_addresses(node: Node, role: Role, server: ProvisionedServer, deadline: float) -> NewNode:
+def _wait_for_addresses(node: Node, role: Role, server: ProvisionedServer) -> NewNode:
     """Wait for the server's private interface, which may come up after the public one."""
-    while True:
+
+    def inspect() -> NewNode:
         try:
-            host = inventory.inspect_host(node)
+            new_node = build_new_node(server, role, inventory.inspect_host(node))
         except SourceFailed as error:
             raise RestoreFailed(error.message, error.hint) from error
-        new_node = build_new_node(server, role, host)
-        if new_node is not None:
-            return new_node
-        if time.monotonic() > deadline:
-            raise RestoreFailed(
-                f"{node.name}: none of its interfaces has the address {', '.join(server.private)}",
-                "use an image that configures the private network through DHCP, as Hetzner's images do",
-            )
-        process.pause(_POLL_SECONDS)
+        if new_node is None:
+            raise NotReady(f"none of its interfaces has the address {', '.join(server.private)}")
+        return new_node
+
+    hint = "use an image that configures the private network through DHCP, as Hetzner's images do"
+    return wait_for(node.name, inspect, seconds=BOOT_SECONDS, error=RestoreFailed, hint=hint)
 
 
 def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any]) -> NewNode | None:
@@ -330,58 +247,9 @@ def firewall_warnings(
 def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[str]:
     """Yield reminders to update the clients of the API, given the first server's addresses."""
     api = ", ".join(addresses)
-    if mode == MANIFESTS:
+    if mode == RestoreMode.MANIFESTS:
         yield f"every kubeconfig, such as CI's: the cluster has new certificates, and its API is at {api}"
         yield "service account tokens used outside the cluster: they are no longer valid"
     else:
         yield f"every kubeconfig, such as CI's, that contains an old server address: the API is at {api}"
     yield "drkit.yaml: cluster (servers, kubeconfig), if it refers to the old machines"
-
-
-def load_infrastructure(context: RestoreContext, machines: TargetMachines, restore_id: str) -> Infrastructure:
-    """Read the backed-up topology and set up the provider for one restore.
-
-    Raises:
-        ConfigurationError: the target's servers or SSH key are not configured.
-        VerificationFailed: the topology does not match its checksum.
-    """
-    name = context.plan.target
-    topology = cluster_topology.read_topology(context.vaults, context.sources.get(details.TOPOLOGY))
-    desired = resources_for_plan(
-        context.plan, context.config.targets[name], topology, restore_id, machines.public_keys()
-    )
-    return Infrastructure(
-        context, machines, factory.create_provider(context.config, name, context.reporter), desired, topology
-    )
-
-
-def resources_for_plan(
-    plan: RestorePlan, target: Target, topology: Mapping[str, Any], restore_id: str, keys: Sequence[str]
-) -> DesiredResources:
-    """Return the provider resources that a plan needs.
-
-    Args:
-        keys: the public SSH keys to authorize on new servers.
-
-    Raises:
-        ConfigurationError: the target's configuration is incomplete.
-    """
-    nodes = planned_nodes(plan)
-    by_role = {role: [name for name, node in nodes.items() if node.role == role] for role in (SERVER, AGENT)}
-    # Take the machine names from the plan, because the target may omit them and rely on the backup.
-    overrides = {"provider": target.provider or SSH, "servers": by_role[SERVER], "agents": by_role[AGENT]}
-    desired = plan_resources(
-        topology,
-        target.model_copy(update=overrides),
-        restore_id,
-        keys,
-        section=f"targets.{plan.target}",
-        replace=plan.request.replace,
-        replaced_nodes={name: node.node for name, node in nodes.items()},
-    )
-    # A backup without access to the API has no list of PersistentVolumes, and its datastore may use any volume.
-    if plan.mode != ETCD or "volumes" in topology:
-        reattached = plan.details_of(cluster_plan.REATTACH, ReattachDetails)
-        desired = replace(desired, volumes=reattached[0].ids if reattached else ())
-    expires = plan.request.expires
-    return for_rehearsal(desired, expires) if expires else desired

@@ -1,163 +1,166 @@
-"""The idempotent plan actions that move traffic once the old cluster is fenced: ``balancer``, ``health``, ``dns``."""
+"""The steps that move traffic once the old cluster is fenced: load balancer, health check and DNS."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from operator import not_
-from typing import Any
 
 from drkit.common import process
 from drkit.common.config.sections import DnsName
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
-from drkit.providers.provider import HEALTHY, DnsRecordSet, TargetHealth
-from drkit.restore import fencing, old_cluster
-from drkit.restore.plan import cluster_plan
-from drkit.restore.provision import Infrastructure
-from drkit.sources.k3s.restore.node_replacement import ip_family
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import DnsDetails
+from drkit.providers.provider import CREATED, HEALTHY, DnsRecordSet, TargetHealth
+from drkit.restore import old_cluster
+from drkit.restore.fencing import CutoverStep, MovedTraffic
+from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.step_results import OldDnsRecord
+from drkit.target.infrastructure import HETZNER, LAB, Infrastructure
+from drkit.target.machines import TargetMachines, ip_family
 
 _HEALTHY_SECONDS = 300.0
 """Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""
 _COMMAND_SECONDS = 120.0
-_POLL_SECONDS = 1.0
 _RECORD_FAMILIES = {"A": 4, "AAAA": 6}
 
 
-class CutoverSteps:
-    """The actions that fence the old cluster and send traffic to the new one.
+def traffic_steps(draft: PlanDraft) -> list[Step]:
+    """Return the steps for a load balancer that is configured or that the old cluster had, and for health URLs."""
+    provider, project = draft.target.provider, draft.topology.get("hetzner") or {}
+    inherited = provider == LAB or (
+        provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
+    )
+    steps: list[Step] = [MoveBalancer()] if draft.target.load_balancer or inherited else []
+    if draft.config.health:
+        steps.append(CheckHealth(through_balancer=bool(steps), needs=tuple(step.id for step in steps)))
+    return steps
 
-    Args:
-        timeout: how many seconds to wait for load balancer targets and health URLs to become healthy.
-    """
 
-    def __init__(self, infra: Infrastructure, timeout: float = _HEALTHY_SECONDS) -> None:
-        self._infra, self._timeout = infra, timeout
+def dns_steps(draft: PlanDraft) -> list[Step]:
+    """Return the step for the target's DNS names, if it has any."""
+    names = tuple(entry if isinstance(entry, str) else entry.name for entry in draft.target.dns)
+    return [UpdateDns(names=names)] if names else []
 
-    def actions(self) -> Mapping[str, StepAction]:
-        """Return the actions by name."""
-        return {
-            fencing.FENCE: StepAction(self._infra.fence.run, always_run=True),
-            cluster_plan.BALANCER: StepAction(self.balancer),
-            cluster_plan.REATTACH: StepAction(lambda _: self._infra.provider.take_over_volumes(self._infra.desired)),
-            cluster_plan.HEALTH: StepAction(self.health),
-            cluster_plan.DNS: StepAction(self.dns),
-        }
 
-    def balancer(self, call: StepCall) -> dict[str, Any]:
-        """Point the load balancer at the new machines and wait for its targets to become healthy.
+class MoveBalancer(CutoverStep):
+    """Points the load balancer at the new machines. Fails if a port gets no healthy target."""
 
-        Raises:
-            RestoreFailed: a port has no healthy target after the timeout.
-            PreflightFailed: the old cluster is alive again.
-        """
-        infra = self._infra
-        infra.fence.require_still_dead(call.results)
-        load_balancer = infra.provider.ensure_load_balancer(infra.desired)
-        for floating in infra.desired.floating_ips:
+    action = "balancer"
+    title = "move floating IPs; wait for healthy load balancer targets"
+
+    def move_traffic(self, call: StepCall) -> MovedTraffic:
+        infrastructure = call.context.shared(Infrastructure)
+        provider, desired = infrastructure.provider, infrastructure.desired
+        balancer = provider.ensure_load_balancer(desired)
+        for floating in desired.floating_ips:
             # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
             call.warn(
                 f"the floating IP {floating.name} now points to {floating.server}: on that server, run as root"
                 " ip address add ADDRESS/32 dev eth0, and add the address to the network configuration"
             )
-        if load_balancer is None:
-            return {}
+        if balancer is None:
+            return MovedTraffic()
         statuses = poll(
-            lambda: infra.provider.target_health(infra.desired),
-            until=lambda current: not unhealthy_targets(current, load_balancer.targets),
-            seconds=self._timeout,
-            interval=_POLL_SECONDS,
+            lambda: provider.target_health(desired),
+            until=lambda current: not unhealthy_targets(current, balancer.targets),
+            seconds=_HEALTHY_SECONDS,
         )
-        if unhealthy := unhealthy_targets(statuses, load_balancer.targets):
-            _require_healthy_ports(load_balancer.name, statuses, unhealthy, self._timeout)
-            call.warn(f"load balancer {load_balancer.name}: {', '.join(unhealthy)}")
-        return {
-            "name": load_balancer.name,
-            "addresses": list(load_balancer.addresses),
-            "outcome": load_balancer.outcome,
-            "targets": list(load_balancer.targets),
-        }
+        if unhealthy := unhealthy_targets(statuses, balancer.targets):
+            _require_healthy_ports(balancer.name, statuses, unhealthy, _HEALTHY_SECONDS)
+            call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
+        return MovedTraffic(
+            addresses=balancer.addresses, is_new_entry=balancer.outcome == CREATED and not desired.floating_ips
+        )
 
-    def health(self, call: StepCall) -> dict[str, Any]:
-        """Wait until every health URL responds at the addresses that DNS will point to.
 
-        Raises:
-            RestoreFailed: a URL is still unhealthy after the timeout.
-        """
-        addresses = self._ingress_addresses(call)
-        urls = [check.url for check in self._infra.context.config.health]
+class CheckHealth(Step):
+    """Waits until every health URL responds at the addresses that DNS will point to."""
+
+    action = "health"
+    title = "check every health endpoint"
+    category = StepCategory.VERIFICATION
+
+    through_balancer: bool
+
+    def describe(self) -> str:
+        return f"{self.title} through the new load balancer" if self.through_balancer else self.title
+
+    def run(self, call: StepCall) -> None:
+        addresses, checks = _ingress_addresses(call.context), call.context.config.health
 
         def find_problems() -> list[str]:
-            return [problem for url in urls if (problem := _check_any_address(url, addresses))]
+            return [problem for check in checks if (problem := _check_any_address(check.url, addresses))]
 
-        if problems := poll(find_problems, until=not_, seconds=self._timeout, interval=_POLL_SECONDS):
+        if problems := poll(find_problems, until=not_, seconds=_HEALTHY_SECONDS):
             raise RestoreFailed(
-                "\n".join([f"not healthy after {self._timeout:.0f} s:", *problems]),
+                "\n".join([f"not healthy after {_HEALTHY_SECONDS:.0f} s:", *problems]),
                 "investigate with kubectl; DNS records were not changed",
             )
-        return {"healthy": urls, "addresses": list(addresses)}
 
-    def dns(self, call: StepCall) -> dict[str, Any]:
-        """Point the DNS names at the new cluster, recording the old values first.
 
-        Raises:
-            RestoreFailed: a configured DNS command failed.
-            PreflightFailed: the old cluster is alive again.
-        """
-        self._infra.fence.require_still_dead(call.results)
-        addresses = self._ingress_addresses(call)
-        outcomes: dict[str, str] = {}
-        commands = {entry.name: entry.command for entry in self._configured_names() if isinstance(entry, DnsName)}
-        by_type = _group_by_record_type(addresses)
-        for name in call.step.details_as(DnsDetails).names:
+class UpdatedDns(MovedTraffic):
+    """How each record was handled: ``changed``, ``by command`` or ``by hand``."""
+
+    records: dict[str, str]
+
+
+class UpdateDns(CutoverStep):
+    """Points the DNS names at the new cluster."""
+
+    action = "dns"
+    title = "update DNS records; the report keeps the old values"
+
+    names: tuple[str, ...]
+
+    def move_traffic(self, call: StepCall) -> UpdatedDns:
+        addresses = _ingress_addresses(call.context)
+        commands = {entry.name: entry.command for entry in call.context.target.dns if isinstance(entry, DnsName)}
+        by_type, outcomes = _group_by_record_type(addresses), {}
+        for name in self.names:
             for kind, values in by_type.items():
-                outcomes[f"{name} {kind}"] = self._update_record(
-                    call, DnsRecordSet(name, kind, values), commands.get(name)
-                )
+                outcomes[f"{name} {kind}"] = _update_record(call, DnsRecordSet(name, kind, values), commands.get(name))
             for kind in _RECORD_FAMILIES.keys() - by_type.keys():
-                self._warn_of_stale_record(call, name, kind)
-        return {"records": outcomes, "addresses": list(addresses)}
+                _warn_of_stale_record(call, name, kind)
+        return UpdatedDns(addresses=addresses, records=outcomes)
 
-    def _configured_names(self) -> Sequence[str | DnsName]:
-        context = self._infra.context
-        return context.config.targets[context.plan.target].dns
 
-    def _update_record(self, call: StepCall, record: DnsRecordSet, command: Sequence[str] | None) -> str:
-        """Update one record and return how it was handled."""
-        if command is not None:
-            _run_dns_command([*command, record.name, record.kind, *record.values])
-            return "by command"
-        provider = self._infra.provider
-        try:
-            before = provider.get_dns_record(record.name, record.kind)
-        except PreflightFailed as error:
-            call.note(error.message)
-            call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
-            return "by hand"
-        call.record_old_dns(record.name, record.kind, [] if before is None else list(before.values))
-        provider.set_dns_record(call.restore, record)
-        return "changed"
+def _update_record(call: StepCall, record: DnsRecordSet, command: Sequence[str] | None) -> str:
+    """Update one record and return how it was handled."""
+    if command is not None:
+        _run_dns_command([*command, record.name, record.kind, *record.values])
+        return "by command"
+    provider = call.context.shared(Infrastructure).provider
+    try:
+        before = provider.get_dns_record(record.name, record.kind)
+    except PreflightFailed as error:
+        call.note(error.message)
+        call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
+        return "by hand"
+    call.record_old_dns(OldDnsRecord(record.name, record.kind, before.values if before else ()))
+    provider.set_dns_record(call.context.restore_id, record)
+    return "changed"
 
-    def _warn_of_stale_record(self, call: StepCall, name: str, kind: str) -> None:
-        """Warn about an existing record of an IP family for which the new cluster has no address."""
-        with suppress(PreflightFailed):  # a missing zone has already been reported
-            stale = self._infra.provider.get_dns_record(name, kind)
-            if stale is not None:
-                old = " ".join(stale.values)
-                call.warn(f"{name} {kind} still points to {old}, and the new cluster has no such address: remove it")
 
-    def _ingress_addresses(self, call: StepCall) -> tuple[str, ...]:
-        """Return the load balancer's addresses, else those of the agents, else those of the servers."""
-        balancer_addresses = call.results.get(cluster_plan.BALANCER, {}).get("addresses")
-        if balancer_addresses:
-            return tuple(balancer_addresses)
-        machines = [self._infra.machines.machine(name, call) for name in self._infra.machines.planned]
-        ingress_nodes = [machine for machine in machines if machine.role == "agent"] or machines
-        return tuple(address for machine in ingress_nodes for address in machine.external or machine.internal)
+def _warn_of_stale_record(call: StepCall, name: str, kind: str) -> None:
+    """Warn about an existing record of an IP family for which the new cluster has no address."""
+    with suppress(PreflightFailed):  # a missing zone has already been reported
+        stale = call.context.shared(Infrastructure).provider.get_dns_record(name, kind)
+        if stale is not None:
+            old = " ".join(stale.values)
+            call.warn(f"{name} {kind} still points to {old}, and the new cluster has no such address: remove it")
+
+
+def _ingress_addresses(context: RestoreContext) -> tuple[str, ...]:
+    """Return the load balancer's addresses, else those of the agents, else those of the servers."""
+    for balancer in context.results_of(MovedTraffic):
+        if balancer.addresses:
+            return balancer.addresses
+    machines = [machine for machine in context.plan.machines if machine.role == "agent"] or context.plan.machines
+    nodes = (context.shared(TargetMachines).machine(machine.name) for machine in machines)
+    return tuple(address for node in nodes for address in node.external or node.internal)
 
 
 def unhealthy_targets(statuses: Iterable[TargetHealth], targets: Iterable[str]) -> list[str]:

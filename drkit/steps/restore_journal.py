@@ -1,81 +1,125 @@
-"""The journal from which a restore is resumed: JSON lines, each fsynced before the restore continues.
+"""The journal of a restore. ``--resume`` continues from it, and the report is built from it.
 
-The first line holds the plan. Each attempt starts with a line of its own. Each step adds one line when it starts and
-one, with its result, when it ends. ``at`` is the time in UTC, and ``since`` the monotonic seconds since the attempt
-started. Registered secrets are masked.
+The first entry is the plan. Each attempt starts with an entry of its own, and each step adds one when it starts and
+one when it ends. An entry that a crash truncated is ignored, which is safe because steps are idempotent.
 """
 
 from __future__ import annotations
 
-import json
-import os
-import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from enum import StrEnum, auto
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import Field
 
 from drkit.common import state
-from drkit.common.clock import Clock, format_timestamp_ms
-from drkit.common.redaction import mask
-from drkit.vault.points.archive_names import point_time
+from drkit.common.errors import PreflightFailed
+from drkit.common.redaction import mask_document
+from drkit.common.state_files import Journal
+from drkit.common.values import PreciseTimestamp, Value
+from drkit.steps.step import RestorePlan
+from drkit.steps.step_results import RecoveredPoints, StepMessage, StepResult, StoredResult, UnrestoredItem
+from drkit.vault.points.archive_names import point_time, slug
 
-STARTED = "started"
-DONE = "done"
-PARTIAL = "partial"
-"""How reports show a step whose ``DONE`` record lists items that were not restored."""
-FAILED = "failed"
-INTERRUPTED = "interrupted"
-FINISHED = "finished"
-DESTROYED = "destroyed"
-"""Deletion of the restore's provider resources has started."""
-REMOVED = "removed"
-"""Deletion of the restore's provider resources is complete."""
+E = TypeVar("E")
 
 _SCANNED_JOURNALS = 50
-_UNMASKED_KEYS = frozenset({"plan", "step", "status", "copies"})
-"""Resuming depends on these values. Masking could corrupt them: a database name may equal a password."""
-_UNMASKED_RESULT_KEYS = frozenset({"provider_name", "node_name"})
-"""Resuming needs these values to find a server again."""
+_MASKED_KEYS = frozenset({"value", "error", "unrestored"})
+"""Masking the rest could prevent resuming: a database's name may equal a password. A result masks itself."""
 
 
-@dataclass(frozen=True)
-class UnrestoredItem:
-    """Something that a step could not restore. ``retry`` tells the user how to restore it later."""
+class RunStatus(StrEnum):
+    """The status of a step, an attempt or a restore."""
 
-    step: str
-    what: str
-    reason: str
-    retry: str
+    STARTED = auto()
+    DONE = auto()
+    PARTIAL = auto()
+    """In reports: the step is done, but some items were not restored."""
+    FAILED = auto()
+    INTERRUPTED = auto()
+    KILLED = auto()
+    """In reports: the step or attempt ended without recording a status."""
+    FINISHED = auto()
+    DESTROYED = auto()
+    """Deletion of the restore's resources has started."""
+    REMOVED = auto()
+    """Deletion of the restore's resources is complete."""
+
+
+class PlanEntry(Value):
+    """The plan. A later one replaces a provisional one."""
+
+    entry: Literal["plan"] = "plan"
+    plan: RestorePlan
+
+
+class AttemptEntry(Value):
+    """The start of one run of ``drkit restore``."""
+
+    entry: Literal["attempt"] = "attempt"
+    at: PreciseTimestamp
+
+
+class StatusEntry(Value):
+    """A new status of a step or, without ``step``, of the restore."""
+
+    entry: Literal["status"] = "status"
+    step: str = ""
+    status: RunStatus
+    since: float = 0.0
+    """The monotonic seconds since the attempt started."""
+    error: str = ""
+    result: StoredResult | None = None
+    unrestored: tuple[UnrestoredItem, ...] = ()
+
+
+class CopiesEntry(Value):
+    """The vault whose copy is in use, for each source."""
+
+    entry: Literal["copies"] = "copies"
+    copies: dict[str, str]
+
+
+RestoreEntry = Annotated[
+    PlanEntry | AttemptEntry | StatusEntry | CopiesEntry | StepMessage, Field(discriminator="entry")
+]
 
 
 @dataclass(frozen=True)
 class RestoreHistory:
-    """The contents of a journal: the plan and all later records, in order."""
+    """The contents of a journal."""
 
-    plan: dict[str, Any]
-    records: tuple[dict[str, Any], ...] = ()
+    restore_id: str
+    entries: tuple[RestoreEntry, ...]
+
+    def entries_of(self, entry_class: type[E]) -> list[E]:
+        return [entry for entry in self.entries if isinstance(entry, entry_class)]
 
     @property
-    def steps(self) -> dict[str, str]:
+    def plan(self) -> RestorePlan:
+        return self.entries_of(PlanEntry)[-1].plan
+
+    @property
+    def journal(self) -> Journal[RestoreEntry]:
+        return open_journal(self.plan.target, self.restore_id)
+
+    @property
+    def steps(self) -> dict[str, RunStatus]:
         """The latest status of each step that was started."""
-        return {record["step"]: record["status"] for record in self.records if "step" in record and "status" in record}
+        return {entry.step: entry.status for entry in self.entries_of(StatusEntry) if entry.step}
 
     @property
-    def results(self) -> dict[str, dict[str, Any]]:
+    def results(self) -> dict[str, StepResult]:
         """The results of the completed steps, by step id."""
-        return {record["step"]: record.get("result") or {} for record in self.records if record.get("status") == DONE}
-
-    @property
-    def unrestored(self) -> tuple[UnrestoredItem, ...]:
-        """The items that the latest completed run of each step could not restore."""
-        runs = {record["step"]: record for record in self.records if record.get("status") == DONE}
-        return tuple(UnrestoredItem(step, *item) for step, run in runs.items() for item in run.get("unrestored", ()))
+        return {entry.step: entry.result for entry in self.entries_of(StatusEntry) if entry.result}
 
     @property
     def copies(self) -> dict[str, str]:
-        """The vault whose copy was last in use, for each source."""
-        return next((record["copies"] for record in reversed(self.records) if "copies" in record), {})
+        return next((entry.copies for entry in reversed(self.entries_of(CopiesEntry))), {})
 
     @property
     def finished(self) -> bool:
@@ -84,159 +128,72 @@ class RestoreHistory:
 
     @property
     def succeeded(self) -> bool:
-        """Whether every step was completed."""
-        return any(record.get("status") == FINISHED for record in self.records)
+        return self._has_status(RunStatus.FINISHED)
 
     @property
     def destroyed(self) -> bool:
-        """Whether deletion of the restore's resources has started."""
-        return any(record.get("status") in {DESTROYED, REMOVED} for record in self.records)
+        return self._has_status(RunStatus.DESTROYED) or self.removed
 
     @property
     def removed(self) -> bool:
-        """Whether deletion of the restore's resources is complete."""
-        return any(record.get("status") == REMOVED for record in self.records)
+        return self._has_status(RunStatus.REMOVED)
 
     @property
-    def point_ids(self) -> frozenset[str]:
-        """The ids of the recovery points that the restore reads."""
-        return frozenset(str(source["point"]) for source in self.plan.get("sources") or ())
+    def recovered_points(self) -> list[str]:
+        results = self.results.values()
+        return [point for result in results if isinstance(result, RecoveredPoints) for point in result.points]
 
     @property
-    def expires(self) -> str:
-        """The expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore."""
-        return str((self.plan.get("request") or {}).get("expires", ""))
+    def point_ids(self) -> set[str]:
+        """The recovery points that ``--resume`` needs."""
+        planned = () if self.plan.is_provisional else self.plan.sources
+        return {*self.recovered_points, *(source.point for source in planned)}
 
-    def belongs_to(self, cluster: str) -> bool:
-        """Return whether the restore is not known to be that of another cluster."""
-        return self.plan.get("cluster") in {cluster, "", None}
-
-    @property
-    def attempts(self) -> int:
-        """The number of times the restore was started or resumed."""
-        return sum("attempt" in record for record in self.records)
+    def _has_status(self, status: RunStatus) -> bool:
+        return any(entry.status is status for entry in self.entries_of(StatusEntry))
 
 
-class Journal:
-    """An append-only journal file. Thread-safe."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._lock = threading.Lock()
-
-    @property
-    def restore(self) -> str:
-        """The restore's id. It labels the created resources and stays the same on resume."""
-        return self.path.stem
-
-    def write(self, **record: Any) -> None:
-        """Append one record and fsync the file."""
-        line = json.dumps(
-            {key: value if key in _UNMASKED_KEYS else _mask_secrets(value) for key, value in record.items()}
-        )
-        with self._lock:
-            handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
-            try:
-                # Terminate a line that a crash truncated, so that it does not corrupt this record.
-                size = os.fstat(handle).st_size
-                prefix = b"" if size == 0 or os.pread(handle, 1, size - 1) == b"\n" else b"\n"
-                os.write(handle, prefix + line.encode() + b"\n")
-                os.fsync(handle)
-            finally:
-                os.close(handle)
+def open_journal(target: str, restore_id: str) -> Journal[RestoreEntry]:
+    """Return the journal of a restore. The first entry creates its file."""
+    directory = state.state_dir() / "restores" / slug(target)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return Journal(directory / f"{restore_id}.jsonl", RestoreEntry, redact=_mask_messages)
 
 
-def _mask_secrets(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {
-            mask(str(key)): item if key in _UNMASKED_RESULT_KEYS else _mask_secrets(item) for key, item in value.items()
-        }
-    if isinstance(value, list | tuple):
-        return [_mask_secrets(item) for item in value]
-    return mask(value) if isinstance(value, str) else value
+def _mask_messages(document: dict[str, Any]) -> dict[str, Any]:
+    return {key: mask_document(value) if key in _MASKED_KEYS else value for key, value in document.items()}
 
 
-class Attempt:
-    """Writes the timestamped journal records of one run of ``drkit restore``.
+def journal_paths(target: str = "") -> list[Path]:
+    """Return the journals of one target or of all targets, newest first."""
+    paths = state.state_dir().glob(f"restores/{slug(target) if target else '*'}/*.jsonl")
+    return sorted(paths, key=lambda path: path.stem, reverse=True)
 
-    Args:
-        number: 1 for the first run, incremented on each resume.
-        started: the start time of the command, in UTC.
-        start: the same instant according to ``clock.monotonic()``.
+
+def read_history(path: Path) -> RestoreHistory:
+    """Return the contents of a journal.
+
+    Raises:
+        PreflightFailed: an incompatible version of drkit wrote it.
     """
-
-    def __init__(self, journal: Journal, clock: Clock, number: int, started: datetime, start: float) -> None:
-        self.journal = journal
-        self._clock, self._start = clock, start
-        journal.write(attempt=number, at=format_timestamp_ms(started))
-
-    def write(self, **record: Any) -> None:
-        """Append one record with the time."""
-        since = round(self._clock.monotonic() - self._start, 3)
-        self.journal.write(**record, at=format_timestamp_ms(self._clock.now()), since=since)
+    try:
+        return RestoreHistory(path.stem, tuple(Journal[RestoreEntry](path, RestoreEntry).read()))
+    except ValueError as error:
+        raise PreflightFailed(
+            f"cannot read the journal of restore {path.stem}: another version of drkit wrote it",
+            "use that version, or start a new restore without --resume",
+        ) from error
 
 
-def journal_directory(target: str) -> Path:
-    """Return the directory of a target's journals, creating it if necessary."""
-    path = state.state_dir() / "restores" / target
-    path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return path
-
-
-def create_journal(target: str, name: str, plan: dict[str, Any]) -> Journal:
-    """Create a journal whose first record is the plan."""
-    journal = Journal(journal_directory(target) / f"{name}.jsonl")
-    journal.write(plan=plan)
-    state.sync_directory(journal.path.parent)
-    return journal
-
-
-def latest_journal(target: str) -> Journal | None:
-    """Return the journal of the latest restore to the target, if any."""
-    journals = list_journals(target)
-    return journals[-1] if journals else None
-
-
-def list_journals(target: str) -> list[Journal]:
-    """Return all journals of a target, oldest first."""
-    return [Journal(path) for path in sorted(journal_directory(target).glob("*.jsonl"))]
-
-
-def find_journal(restore_id: str) -> Journal | None:
-    """Return the journal of a restore to any target, or None if it was not started on this machine."""
-    path = next((state.state_dir() / "restores").glob(f"*/{restore_id}.jsonl"), None)
-    return Journal(path) if path else None
-
-
-def recent_journals(count: int) -> list[Journal]:
-    """Return the latest journals across all targets, newest first."""
-    paths = sorted((state.state_dir() / "restores").glob("*/*.jsonl"), key=lambda path: path.stem, reverse=True)
-    return [Journal(path) for path in paths[:count]]
+def read_histories(paths: Iterable[Path]) -> Iterator[RestoreHistory]:
+    """Yield the contents of those journals that have a plan which this version can read."""
+    for path in paths:
+        with suppress(PreflightFailed, FileNotFoundError):
+            if (history := read_history(path)).entries:
+                yield history
 
 
 def points_in_use(since: datetime) -> frozenset[str]:
     """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
-    histories = (
-        read_journal(journal)
-        for journal in recent_journals(_SCANNED_JOURNALS)
-        if (started := point_time(journal.restore.upper())) and started > since
-    )
-    return frozenset(point for history in histories if history and not history.finished for point in history.point_ids)
-
-
-def read_journal(journal: Journal) -> RestoreHistory | None:
-    """Read a journal, or return None if not even the plan was written.
-
-    A line that a crash truncated is ignored. That is safe because steps are idempotent.
-    """
-    plan: dict[str, Any] | None = None
-    records = []
-    for line in journal.path.read_bytes().split(b"\n"):
-        try:
-            record = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(record, dict):
-            plan = record.get("plan", plan)
-            records.append({key: value for key, value in record.items() if key != "plan"})
-    return None if plan is None else RestoreHistory(plan, tuple(record for record in records if record))
+    paths = (path for path in journal_paths()[:_SCANNED_JOURNALS] if (point_time(path.stem.upper()) or since) > since)
+    return frozenset(point for history in read_histories(paths) if not history.finished for point in history.point_ids)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from drkit.cluster.kube.api import KubeApi, KubeClient
 from drkit.common.check_runner import CheckSpec
@@ -20,6 +20,11 @@ from drkit.vault.points.archive_reader import ChecksumReader, discard, open_chec
 from drkit.vault.points.descriptor import Descriptor, SourceEntry, SourceTraits, UncoveredVolume
 from drkit.vault.site import Site
 from drkit.vault.vault import Vault
+
+if TYPE_CHECKING:
+    from drkit.steps.request import RestoreRequest
+    from drkit.steps.restorer import Restorer
+    from drkit.steps.step import RecoveryStep
 
 D = TypeVar("D", bound=Details)
 Counts = dict[str, dict[str, int]]
@@ -72,6 +77,8 @@ class SourceKind(Generic[D]):
     """Whether ``verify`` loads the source into a scratch server, instead of only reading it."""
     verified_last: ClassVar[bool] = False
     """Whether ``verify`` is so slow that other kinds go first."""
+    needs_cluster: ClassVar[bool] = True
+    """Whether the kind can only be restored to a target that is a cluster."""
 
     # Backup
 
@@ -133,6 +140,19 @@ class SourceKind(Generic[D]):
             PreflightFailed: this machine cannot test the source.
         """
         stream_archive(call.vault, call.entry, discard, call.task)
+        return ()
+
+    # Restore
+
+    @property
+    def restorer(self) -> Restorer:
+        """The kind's restore steps and extraction. Without steps, its sources can only be extracted."""
+        from drkit.steps.restorer import Restorer  # noqa: PLC0415 - a backup does not need it
+
+        return Restorer()
+
+    def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
+        """Return the steps that recover a newer state than the recovery points have."""
         return ()
 
     # What the user sees

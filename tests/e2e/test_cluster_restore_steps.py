@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import replace
 from importlib import resources
 from threading import Timer
 from types import SimpleNamespace
@@ -21,24 +21,17 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
-from drkit.common.progress import PlainReporter
-from drkit.restore.context import RestoreContext
-from drkit.restore.request import RestoreRequest
-from drkit.sources.k3s.restore.cluster_api import AdminApi, ApiHost
-from drkit.sources.k3s.restore.node_steps import NodeSetups, NodeSteps
-from drkit.sources.k3s.restore.server_access import TargetMachines
-from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
+from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
+from drkit.sources.objects.restore.object_steps import ApplyManifests, VerifyObjects, reapply_patches
 from drkit.sources.objects.restore.suspend_workloads import suspend
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
+from drkit.target.admin_api import AdminApi, ApiHost
 from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
+from tests.support.restore.step_runner import StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault
 
 # Building the control plane needs the same tools as the lab.
@@ -112,43 +105,8 @@ def new_cluster() -> Iterator[Plane]:
         yield cluster
 
 
-@dataclass
-class FakeJournal:
-    """An in-memory record of what actions report."""
-
-    records: list[dict[str, Any]]
-
-    @property
-    def journal(self) -> Any:
-        return SimpleNamespace(restore=RESTORE)
-
-    def write(self, **record: Any) -> None:
-        self.records.append(record)
-
-    def texts(self, kind: str) -> list[str]:
-        return [record["value"] for record in self.records if record["message_type"] == kind]
-
-
-@dataclass
-class ActionRunner:
-    """A runner for individual restore actions."""
-
-    actions: dict[str, StepAction]
-    journal: FakeJournal
-    results: dict[str, dict[str, Any]] = field(default_factory=dict)
-    unrestored: list[tuple[str, str, str]] = field(default_factory=list)
-
-    def run(self, action: str, details: StepDetails | None = None) -> dict[str, Any]:
-        with PlainReporter().task(action) as task:
-            step = Step(action, action, "", details=details or PendingDataDetails())
-            call = StepCall(step, cast("Any", self.journal), is_retry=False, results=self.results, task=task)
-            self.results[action] = dict(self.actions[action].run(call) or {})
-            self.unrestored = call.unrestored
-            return self.results[action]
-
-
 @contextmanager
-def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[ActionRunner]:
+def step_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[StepRunner]:
     """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
     digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
     entry = SourceEntry(
@@ -162,21 +120,20 @@ def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterato
         sha256=digest,
     )
     entry.details.update(exported.details)
-    config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
-    plan = RestorePlan("new", (), (), mode="manifests", request=RestoreRequest(**options))
+    plan = make_plan(ApplyManifests(), ResumeWorkloads(), VerifyObjects(), mode="manifests", **options)
     vaults = {"cluster": MemoryVault("cluster")}
     vaults["cluster"].create()
     vaults["cluster"].store_files(entry.archive, {entry.path: exported.archive})
-    sources = {"manifests": entry}
-    context = RestoreContext(plan, config, vaults, sources, {}, clock=SystemClock(), reporter=PlainReporter())
-    machines = cast("TargetMachines", SimpleNamespace(planned={}))
-    api = cast("AdminApi", SimpleNamespace(api=lambda _: cluster.api))
-    with ExitStack() as stack:
-        backed_up = BackedUpObjects(vaults, sources, plan.request, stack)
-        startup = NodeSteps(context, machines, cast("NodeSetups", None), api)
-        yield ActionRunner(
-            {**startup.actions(), **ObjectSteps(context, machines, backed_up, api).actions()}, FakeJournal([])
-        )
+    runner = StepRunner(plan, [entry], vaults, api=cluster.api, restore_id=RESTORE)
+    with runner.context.stack:
+        yield runner
+
+
+def connect_admin(route: ApiHost, stack: ExitStack, mode: str) -> AdminApi:
+    """Return the admin connection of a restore whose first server is at ``route``."""
+    admin = AdminApi(replace(StepRunner(make_plan(mode=mode)).context, stack=stack))
+    stack.enter_context(pytest.MonkeyPatch.context()).setattr(admin, "_locate", lambda: route)
+    return admin
 
 
 def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
@@ -186,34 +143,34 @@ def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
 
 
 def test_database_clients_stay_suspended_until_released(exported: Exported, new_cluster: Plane) -> None:
-    with action_runner(exported, new_cluster) as runner:
+    with step_runner(exported, new_cluster) as runner:
         first = runner.run("apply")
         assert replicas(new_cluster) == {"web": 0, "static": 2}
         assert new_cluster.api.get(CRON)["spec"]["suspend"] is True
         assert new_cluster.objects(CLUSTERS) == new_cluster.objects(POOLERS) == []
-        assert first["excluded"] == 2
+        assert first.excluded == 2
         assert new_cluster.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {
             "restore": RESTORE
         }
-        assert runner.run("apply")["applied"] == 0
+        assert runner.run("apply").applied == 0
         # The step that recreates the PostgreSQL cluster normally does this.
         new_cluster.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
         assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [0]
         released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
-        assert sorted(runner.run("resume-workloads")["resumed"]) == released
+        assert sorted(runner.run("resume-workloads").resumed) == released
         assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [1]
         assert replicas(new_cluster) == {"web": 3, "static": 2}
-        assert runner.run("resume-workloads")["resumed"] == []
+        assert runner.run("resume-workloads").resumed == []
         compared = runner.run("objects")
-        assert compared["objects"]["apps/deployments"] == 2
-        assert runner.journal.texts("warning") == []
+        assert compared.objects["apps/deployments"] == 2
+        assert runner.texts("warning") == []
 
 
 def test_missing_object_is_named_and_changed_object_warns(
     exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.sources.objects.restore.object_steps._COMPLETE_SECONDS", 0.0)
-    with action_runner(exported, new_cluster) as runner:
+    with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
         runner.run("objects")
@@ -221,7 +178,7 @@ def test_missing_object_is_named_and_changed_object_warns(
         new_cluster.make([obj for obj in objects() if obj["kind"] == "Pooler"])
         new_cluster.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
         runner.run("objects")
-        assert runner.journal.texts("warning") == [
+        assert runner.texts("warning") == [
             "apps/deployments shop/static differs from the backup: spec.replicas changed"
         ]
 
@@ -247,18 +204,18 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
         old.make(operator())
         exported = old.export()
     monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 2.0)
-    with action_runner(exported, new_cluster) as runner:
+    with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
-        assert runner.run("objects")["operators"] == []
-        (warning,) = runner.journal.texts("warning")
+        assert runner.run("objects").operators == ()
+        (warning,) = runner.texts("warning")
         assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
         assert warning.endswith(", after 2 s of waiting")
         monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 60.0)
         # Without nodes, a Deployment only becomes ready by scaling to zero.
         scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
         scaled.start()
-        assert runner.run("objects")["operators"] == ["Deployment shop/operator"]
+        assert runner.run("objects").operators == ("Deployment shop/operator",)
         scaled.join()
 
 
@@ -266,7 +223,7 @@ def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: 
     record = {"metadata": {"name": "drkit-restore", "namespace": "kube-system"}, "data": {"restore": "another"}}
     new_cluster.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
     with (
-        action_runner(exported, new_cluster) as runner,
+        step_runner(exported, new_cluster) as runner,
         pytest.raises(TargetNotEmpty, match="belongs to restore another"),
     ):
         runner.run("apply")
@@ -274,7 +231,7 @@ def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: 
 
 
 def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
-    with action_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
+    with step_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")
         assert replicas(new_cluster, "store") == {"web": 0, "static": 2}
         assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
@@ -283,7 +240,7 @@ def test_namespace_is_restored_under_another_name(exported: Exported, new_cluste
 
 
 def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: Exported, new_cluster: Plane) -> None:
-    with action_runner(exported, new_cluster) as runner:
+    with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
     patch = {
         "apiVersion": "apps/v1",
@@ -307,7 +264,7 @@ def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane)
     node = LocalNode("server-1")
     with ExitStack() as stack:
         route = ApiHost(node, "127.0.0.2", str(new_cluster.running.kubeconfig), direct=True)  # nothing listens there
-        closed = AdminApi(lambda _: route, stack, needs_lease=False)
+        closed = connect_admin(route, stack, "etcd")
         assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
         assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
 
@@ -315,14 +272,16 @@ def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane)
 def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Plane) -> None:
     route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
     api, notes = connect(new_cluster.running.access, FAIL_FAST_LIMITS), list[str]()
-    call = cast("Any", SimpleNamespace(restore="20260301T040000Z-abcdef", note=notes.append))
+    call = cast(
+        "Any", SimpleNamespace(context=SimpleNamespace(restore_id="20260301T040000Z-abcdef"), note=notes.append)
+    )
     with ExitStack() as stack, lease.acquire_lease(api, "drill worker-down"):
-        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        live_cluster = connect_admin(route, stack, "partial")
         with pytest.raises(ClusterBusy, match="drill worker-down"):
             live_cluster.api(call)
         assert "drill worker-down" in notes[0]
     with ExitStack() as stack:
-        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        live_cluster = connect_admin(route, stack, "partial")
         assert live_cluster.api(call) is live_cluster.api(call)
         holder = lease.read_holder(api)
         assert holder is not None

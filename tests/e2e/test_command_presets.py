@@ -19,13 +19,13 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.sources.commands.dump_readers import count_records
 from drkit.sources.commands.presets import find_preset
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.restore.step_runner import MANIFESTS
 from tests.support.waiting import until
 
 PASSWORD = """p'a"s $w#rd"""

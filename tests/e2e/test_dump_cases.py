@@ -23,9 +23,10 @@ from drkit.sources.k3s.restore.restore_datastore import _load as load_datastore
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.restore import load_and_verify
-from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
+from drkit.sources.postgres.restore.single_table import restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
+from drkit.steps.request import TableRequest
 from drkit_lab import packages
 from tests.support.postgres.dump_routes import (
     NAME,

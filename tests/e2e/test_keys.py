@@ -96,7 +96,7 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in directory.rglob("*") if path.is_file())
     config = ("--config", "escrow/drkit.yaml")
     assert len(blank.run("points", "list", "--json", *config).json()["points"]) == 1
-    blank.run("restore", "--into", "files", *config)
+    blank.run("extract", "--into", "files", *config)
     assert list((blank.path / "files").iterdir())
     assert blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
     blank.run("keys", "open", *args, expect=14)

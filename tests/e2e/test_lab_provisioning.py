@@ -86,7 +86,7 @@ class Owner:
         return paths[-1].read_text(errors="replace").splitlines() if paths else []
 
     def has_reached(self, step: str, status: str = "started") -> bool:
-        return any(f'"step": "{step}", "status": "{status}"' in line for line in self.journal())
+        return any(f'"step":"{step}","status":"{status}"' in line for line in self.journal())
 
     def kill_when(self, condition: Callable[[], object]) -> None:
         """Start or resume the restore, and send SIGKILL once the condition holds."""

@@ -17,7 +17,6 @@ from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
-from drkit.restore.request import RestoreRequest
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs
@@ -26,6 +25,7 @@ from drkit.sources.postgres.wal import wal_archiver, wal_maintenance
 from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.steps.request import RestoreRequest
 from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog
@@ -53,7 +53,9 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         shop.write("bad")
         site.run("restore", "--to", "spare", "--at", good.isoformat())
         assert shop.restored() == ["good"]
-        site.run("restore", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat())
+        site.run(
+            "restore-table", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat()
+        )
         assert shop.sql("select array_agg(note) from back") == ["good"]
         shop.write("last")
         lsn = shop.sql("select pg_current_wal_lsn()::text")
@@ -97,6 +99,27 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     shop.write("open again")
 
 
+def test_recovery_is_a_step_that_leaves_nothing_behind_a_refusal(shop: Shop) -> None:
+    site, restore = shop.site, ("restore", "--to", "spare", "--json")
+    site.run("backup")
+    first, second, *_ = site.run(*restore, "--plan").json()["plan"]["steps"]
+    assert [first["id"]] == second["needs"] == ["recover-wal"]
+    assert site.run(*restore).json()["critical_path"]["steps"][0] == "recover-wal"
+    site.run(*restore, expect=14)
+    assert len(list(site.path.glob("state/drkit/restores/spare/*"))) == 1
+    assert not list(site.path.glob("state/drkit/recovered/*"))
+
+
+def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop) -> None:
+    shop.write("in the dump")
+    shop.site.run("backup")
+    shutil.rmtree(shop.site.path / "vault-wal")
+    shop.site.run("restore", "--to", "spare", "--at", (datetime.now(UTC) + timedelta(seconds=1)).isoformat(), expect=15)
+    assert "--accept-data-loss" in shop.site.run("restore", "--to", "spare", "--resume", expect=15).err
+    assert "later writes are missing" in shop.site.run("restore", "--to", "spare", "--resume", "--accept-data-loss").err
+    assert shop.restored() == ["in the dump"]
+
+
 def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
     shop.site.run("backup")
     shop.write("after the dump")
@@ -105,7 +128,11 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
     with shop.site.connect("postgres") as session, session.transaction():
         session.execute("lock table pg_database in share mode")  # blocks CREATE DATABASE
         restore = shop.site.start("restore", "--to", "spare")
-        until(lambda: any("create shop" in file.read_text() for file in shop.site.path.rglob("*.jsonl")), 120, 0.2)
+        until(
+            lambda: any('"step":"create shop"' in file.read_text() for file in shop.site.path.rglob("*.jsonl")),
+            120,
+            0.2,
+        )
         restore.kill()
         finish(restore)
         session.execute("select pg_terminate_backend(pid) from pg_locks where not granted")
@@ -234,7 +261,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     for at in (None, window.end):
         with pytest.raises(VerificationFailed, match="nothing was changed"):
             PointInTimeRecovery(shop.archive, RestoreRequest(at=at)).recover(Catalog())
-    accepted = PointInTimeRecovery(shop.archive, RestoreRequest(accept_incomplete=True))
+    accepted = PointInTimeRecovery(shop.archive, RestoreRequest(accept_data_loss=True))
     assert accepted.recover(Catalog()) == []
     assert "later writes are missing" in accepted.warnings[-1]
     assert PointInTimeRecovery(shop.archive, RestoreRequest(only=("manifests",))).recover(Catalog()) == []

@@ -12,13 +12,13 @@ from datetime import UTC, datetime
 import pytest
 
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.restore.request import RestoreRequest
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
 from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
+from drkit.steps.request import RestoreRequest
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog
 from tests.support.kube.fake_pod import LocalPod

@@ -226,7 +226,7 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
                 docker_engine.containers.get(cluster.topology.first(ContainerRole.BALANCER).name)
             ).targets
             assert list(backends.values()) == [node_address(cluster, "agent-1")]
-            destroy = ("restore", "--to", TARGET, "--destroy", "--confirm", cluster.lab["name"])
+            destroy = ("teardown", "--to", TARGET, "--confirm", cluster.lab["name"])
             assert wait_for_command(site.start(*destroy)).status == 14
             power_off(api)
             result = wait_for_command(site.start(*destroy))

@@ -38,7 +38,7 @@ def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database
     site.write({"shop": small_database})
     site.run("backup")
     (site.path / "passphrase").write_text("not the right one\n")
-    for command in (["backup"], ["points"], ["verify"], ["restore", "--into", "out"]):
+    for command in (["backup"], ["points"], ["verify"], ["extract", "--into", "out"]):
         result = site.run(*command, expect=12)
         assert "not the right one" not in result.out + result.err
     site.run("check", expect=12)
@@ -235,7 +235,7 @@ def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small_dat
     result = site.run("verify", expect=13)
     assert "descriptor" in result.out
     site.run("points", "show", expect=13)
-    site.run("restore", "--into", "out", expect=13)
+    site.run("extract", "--into", "out", expect=13)
 
 
 def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, small_database: str) -> None:

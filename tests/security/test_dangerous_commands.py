@@ -15,18 +15,20 @@ from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.providers.provider import ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.steps import restore_journal as journal
+from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths
+from drkit.steps.step_results import StepResult
 from drkit.vault.borg import open_vaults
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider
 from tests.support.hetzner import old_cluster
+from tests.support.restore.step_runner import MACHINE, make_plan, write_journal
 from tests.support.security.restores import project, website
 from tests.support.vault.engines import run_backup
 
 RESTORE = "20250301t040000z-abc123"
 EXPIRED = "2025-03-02T04:00:00Z"
-DESTROY = ("--destroy", "--confirm", "docfast")
+DESTROY = ("teardown", "--confirm", "docfast")
 
 
 @dataclass
@@ -53,22 +55,20 @@ class User:
         config = load_config(self.file)
         run_backup(config, open_vaults(config), sources)
 
-    def restored(self, *records: dict[str, Any], expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
+    def restored(self, *records: StatusEntry, expires: str = "", restore: str = RESTORE) -> ProvisionedServer:
         """Create the server of a restore, and a journal with these records."""
         desired = old_cluster.requested_resources(self.topology, restore_id=restore, agents=[])
         if expires:
             desired = for_rehearsal(desired, expires)
-        step = {"action": "server"}
-        restore_journal = journal.create_journal("new", restore, {"steps": [step], "request": {"expires": expires}})
-        for record in records:
-            restore_journal.write(**record)
+        plan = make_plan(expires=expires or None).replace(cluster="docfast", machines=(MACHINE,))
+        write_journal(plan, *records, restore_id=restore)
         provider = fast_provider(self.api)
         provider.ensure_shared_resources(desired)
         return provider.ensure_server(desired, desired.servers[0].name)
 
     def run(self, *options: str, expect: int = 0) -> str:
         """Run ``drkit restore --to new``, and return its stderr."""
-        result = CliRunner().invoke(app, ["restore", "--config", str(self.file), "--to", "new", *options])
+        result = CliRunner().invoke(app, [*" ".join(options).split(), "--config", str(self.file), "--to", "new"])
         assert result.exit_code == expect, result.output
         return result.stderr
 
@@ -84,7 +84,7 @@ class User:
         return server.name in old_cluster.project_state(self.api)["servers"]
 
     def _state(self) -> object:
-        return old_cluster.project_state(self.api), [entry.path.read_text() for entry in journal.list_journals("new")]
+        return old_cluster.project_state(self.api), [path.read_text() for path in journal_paths("new")]
 
 
 @pytest.fixture
@@ -101,8 +101,8 @@ def test_destroy_requires_the_name(user: User) -> None:
     server = user.restored()
     with website() as url:
         user.configure(health=url)
-        assert "--confirm docfast" in user.refused("--destroy", expect=2)
-        user.refused("--destroy", "--confirm", "new", expect=2)
+        assert "--confirm docfast" in user.refused("teardown", expect=2)
+        user.refused("teardown", "--confirm", "new", expect=2)
         user.run(*DESTROY)
     assert not user.has(server)
     user.run(*DESTROY)
@@ -110,11 +110,11 @@ def test_destroy_requires_the_name(user: User) -> None:
 
 def test_a_finished_restore_is_not_destroyed_while_it_runs(user: User) -> None:
     """Production is protected during an outage too. Powering off, which can be reverted, comes first."""
-    server = user.restored({"status": journal.FINISHED})
-    assert server.name in user.refused("--destroy", expect=14)
+    server = user.restored(StatusEntry(status=RunStatus.FINISHED))
+    assert server.name in user.refused("teardown", expect=14)
     user.refused(*DESTROY, expect=14)
     old_cluster.power_off(user.api)
-    user.refused("--destroy", expect=2)
+    user.refused("teardown", expect=2)
     user.run(*DESTROY)
     assert not user.has(server)
 
@@ -122,10 +122,12 @@ def test_a_finished_restore_is_not_destroyed_while_it_runs(user: User) -> None:
 @pytest.mark.parametrize("through_cdn", [False, True])
 def test_an_unfinished_restore_that_serves_users_is_not_destroyed(user: User, *, through_cdn: bool) -> None:
     """The user may have completed a failed restore by hand."""
-    server = user.restored({"step": "fence" if through_cdn else "network", "status": journal.DONE})
+    server = user.restored(
+        StatusEntry(step="fence" if through_cdn else "network", status=RunStatus.DONE, result=StepResult())
+    )
     with website(address="127.0.0.1" if through_cdn else server.address) as url:
         user.configure(health=url)
-        assert url in user.refused("--destroy", expect=14)
+        assert url in user.refused("teardown", expect=14)
         user.refused(*DESTROY, expect=14)
 
 
@@ -133,22 +135,22 @@ def test_a_restore_that_has_been_backed_up_is_not_destroyed(user: User) -> None:
     """A newer recovery point of its servers shows that the cluster is in use."""
     server = user.restored()
     user.back_up(FakeSource(f"server-files/{server.name}"))
-    assert "recovery point" in user.refused("--destroy", expect=14)
+    assert "recovery point" in user.refused("teardown", expect=14)
 
 
 def test_a_rehearsal_is_destroyed_without_the_name(user: User) -> None:
     """Production answers the health URL, not the rehearsal."""
-    server = user.restored({"status": journal.FINISHED}, expires=EXPIRED)
+    server = user.restored(StatusEntry(status=RunStatus.FINISHED), expires=EXPIRED)
     with website() as url:
         user.configure(health=url)
-        user.run("--destroy")
+        user.run("teardown")
     assert not user.has(server)
 
 
-@pytest.mark.parametrize("option", ["--reap", "--destroy"])
+@pytest.mark.parametrize("option", ["rehearse stop", "rehearse stop --expired", "teardown"])
 def test_a_rehearsal_that_became_production_is_kept(user: User, option: str) -> None:
     """After a disaster the user may point DNS or drkit.yaml at a rehearsal that happened to be running."""
-    server = user.restored({"status": journal.FINISHED}, expires=EXPIRED)
+    server = user.restored(StatusEntry(status=RunStatus.FINISHED), expires=EXPIRED)
     with website(address=server.address) as url:
         user.configure(health=url)
         assert url in user.refused(option, expect=14)
@@ -161,7 +163,7 @@ def test_a_kept_rehearsal_does_not_stop_the_reaper(user: User) -> None:
     retained = user.restored(expires=EXPIRED)
     other = user.restored(expires=EXPIRED, restore="20250301t050000z-def456")
     user.configure(server=retained.name)
-    user.run("--reap", expect=14)
+    user.run("rehearse stop --expired", expect=14)
     assert (user.has(retained), user.has(other)) == (True, False)
 
 
@@ -169,11 +171,25 @@ def test_giving_up_the_old_cluster_requires_the_name(user: User) -> None:
     """Past the confirmation, each restore here stops at the target's missing SSH key, with exit code 4."""
     user.back_up(*SOURCES[:3])
     for option in ("--replace", "--switch-off"):
-        assert "--confirm docfast" in user.refused(option, expect=2)
-    assert "ssh.key" in user.refused("--replace", "--confirm", "docfast", expect=4)
-    assert "ssh.key" in user.refused("--old-is-dead", expect=4)
+        assert "--confirm docfast" in user.refused("restore", option, expect=2)
+    assert "ssh.key" in user.refused("restore", "--replace", "--confirm", "docfast", expect=4)
+    assert "ssh.key" in user.refused("restore", "--old-is-dead", expect=4)
     with website() as url:
         user.configure(health=url)
-        assert url in user.refused("--old-is-dead", expect=2)
-        assert url in user.refused("--replace", "--confirm", "docfast", expect=14)
-        assert "ssh.key" in user.refused("--replace", "--switch-off", "--confirm", "docfast", expect=4)
+        assert url in user.refused("restore", "--old-is-dead", expect=2)
+        assert url in user.refused("restore", "--replace", "--confirm", "docfast", expect=14)
+        assert "ssh.key" in user.refused("restore", "--replace", "--switch-off", "--confirm", "docfast", expect=4)
+
+
+def test_stopping_rehearsals_leaves_a_real_restore_alone(user: User) -> None:
+    def listed() -> str:
+        return CliRunner().invoke(app, ["rehearse", "list", "--config", str(user.file)]).stdout
+
+    rehearsal = user.restored(expires="2099-01-01T00:00:00Z")
+    real = user.restored(restore="20250301t050000z-def456")
+    user.refused("rehearse stop --expired", expect=0)
+    assert [line.split() for line in listed().splitlines()[1:]] == [
+        [RESTORE, "new", "unfinished", "2099-01-01T00:00:00Z"]
+    ]
+    user.run("rehearse stop")
+    assert (user.has(rehearsal), user.has(real), listed()) == (False, True, "no rehearsals\n")

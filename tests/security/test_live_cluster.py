@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 from urllib.parse import urlsplit
 
 import pytest
@@ -19,18 +17,18 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import ClusterConfig, HealthUrl, Server, SshConfig
 from drkit.common.errors import PreflightFailed
 from drkit.providers.ssh_provider import SshProvider
-from drkit.restore import cluster_restore
-from drkit.restore.traffic_cutover import CutoverSteps
-from drkit.sources.k3s.restore import cluster_api
+from drkit.restore.fencing import MovedTraffic
+from drkit.target.admin_api import AdminApi, ConfiguredApi, open_api_access
+from drkit.target.machines import TargetMachines
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
-from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
+from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.kube.kubeconfigs import kubeconfig
-from tests.support.security.restores import project, reconfigured, website
-from tests.unit.restore.test_resolve_spec import make_backup, reference_sources, resolve_restore
+from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
+from tests.support.security.restores import project, website
 
 PRIVATE = ClusterConfig(name="docfast", ssh=SshConfig(jump="bastion"))
 UNROUTED = "203.0.113.7"
@@ -47,16 +45,18 @@ def api(tmp_path: Path) -> Iterator[HetznerStandIn]:
 def started_restore(api: HetznerStandIn, tmp_path: Path) -> Restore:
     """Begin the restore of a cluster behind a jump host, without permission to power the old servers off."""
     started = start_restore(api, tmp_path, 22)
-    infrastructure = reconfigured(started.shared, cluster=PRIVATE)
-    return replace(started, shared=with_options(infrastructure, switch_off=False))
+    return started.with_config(cluster=PRIVATE).with_options(switch_off=False)
 
 
 def test_servers_missing_from_another_project_are_not_dead(api: HetznerStandIn, started_restore: Restore) -> None:
     """Only the project that the old servers were in can confirm that they are deleted."""
-    with serve_api(MemoryBackend(), TOKEN) as other, pytest.raises(PreflightFailed, match="cannot determine"):
-        replace(started_restore.shared, provider=fast_provider(other)).fence.require_fenceable({})
+    with serve_api(MemoryBackend(), TOKEN) as other:
+        started_restore.shared.provider = fast_provider(other)
+        with pytest.raises(PreflightFailed, match="cannot determine"):
+            started_restore.check_fence()
+    started_restore.shared.provider = fast_provider(api)
     old_cluster.delete_resources(api, "servers")
-    started_restore.shared.fence.require_fenceable({})
+    started_restore.check_fence()
 
 
 @pytest.mark.parametrize("target_address", ["127.0.0.9", "203.0.113.6"], ids=["spare host", "reinstalled server"])
@@ -64,13 +64,10 @@ def test_a_timeout_without_a_route_is_not_death(started_restore: Restore, target
     """A worker that this machine has no route to may be alive, even if the control plane is known to be down."""
     cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="203.0.113.6")])
     worker = {"name": "k3s-w1", "addresses": [{"type": "InternalIP", "address": UNROUTED}]}
-    infrastructure = replace(
-        reconfigured(started_restore.shared, cluster=cluster),
-        provider=SshProvider({"k3s-mgr": target_address}),
-        topology={"nodes": [worker]},
-    )
+    started_restore.with_config(cluster=cluster).shared.provider = SshProvider({"k3s-mgr": target_address})
+    started_restore.context.topology = {"nodes": [worker]}
     with pytest.raises(PreflightFailed, match=f"cannot determine.*k3s-w1 at {UNROUTED}") as refused:
-        infrastructure.fence.require_fenceable({})
+        started_restore.check_fence()
     assert "--old-is-dead" in refused.value.hint
 
 
@@ -80,9 +77,9 @@ def test_an_answering_health_url_stops_the_cutover(api: HetznerStandIn, started_
     old_cluster.delete_resources(api, "servers")
     before = old_cluster.project_state(api)
     with website() as url:
-        cutover = CutoverSteps(reconfigured(started_restore.shared, health=[HealthUrl(url=url)]), timeout=0.2)
+        started_restore.with_config(health=[HealthUrl(url=url)])
         with pytest.raises(PreflightFailed, match=f"not dead.*{url}"):
-            cutover.actions()[step].run(started_restore.call(step))
+            started_restore.run(step)
     assert old_cluster.project_state(api) == before
 
 
@@ -90,40 +87,35 @@ def test_only_gateway_errors_count_as_no_answer(api: HetznerStandIn, started_res
     """An application that reports an error is running. A load balancer without targets is not the cluster."""
     old_cluster.delete_resources(api, "servers")
     with website(500) as url, pytest.raises(PreflightFailed, match="not dead"):
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable({})
+        started_restore.with_config(health=[HealthUrl(url=url)]).check_fence()
     with website(503) as url:
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable({})
+        started_restore.with_config(health=[HealthUrl(url=url)]).check_fence()
 
 
 def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStandIn, started_restore: Restore) -> None:
     """Minutes pass between fencing and the DNS change, so the old cluster is checked again."""
-    infra = with_options(started_restore.shared, switch_off=True)
-    cutover = CutoverSteps(infra)
-    started_restore.results["fence"] = infra.fence.run(started_restore.call("fence"))
+    started_restore.with_options(switch_off=True).run("fence")
     old_cluster.not_none(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.project_state(api)
     with pytest.raises(PreflightFailed, match="k3s-w1: running"):
-        cutover.dns(started_restore.call("dns"))
+        started_restore.run("dns")
     assert old_cluster.project_state(api) == before
 
 
 def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, started_restore: Restore) -> None:
     """The new cluster answers at its own addresses, and through a CDN once it has taken over the load balancer."""
     old_cluster.delete_resources(api, "servers")
-    with website(address=started_restore.results["server k3s-w1"]["address"]) as url:
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable(
-            started_restore.results
-        )
+    with website(address=started_restore.server("k3s-w1").address) as url:
+        started_restore.with_config(health=[HealthUrl(url=url)]).check_fence()
     with website() as cdn:
-        infrastructure = reconfigured(started_restore.shared, health=[HealthUrl(url=cdn)])
-        infrastructure.fence.require_fenceable(
-            {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "adopted"}}
-        )
+        started_restore.with_config(health=[HealthUrl(url=cdn)])
+        started_restore.results["balancer"] = MovedTraffic(addresses=("127.0.0.8",))
+        started_restore.check_fence()
+        started_restore.results["balancer"] = MovedTraffic(addresses=("127.0.0.8",), is_new_entry=True)
         with pytest.raises(PreflightFailed, match="not dead"):
-            infrastructure.fence.require_fenceable(
-                {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "created"}}
-            )
-        replace(infrastructure, started_steps=frozenset({"dns"})).fence.require_fenceable(started_restore.results)
+            started_restore.check_fence()
+        started_restore.context.started = frozenset({"dns"})
+        started_restore.check_fence()
 
 
 @pytest.mark.parametrize("jump", [True, False], ids=["jump host", "forwarded port"])
@@ -136,16 +128,14 @@ def test_the_new_api_is_reached_through_ssh(started_restore: Restore, tmp_path: 
         host = stack.enter_context(shell_host())
         node = SshNode("new-1", "127.0.0.1", host_ssh_settings(host))
         stack.callback(node.close)
-        machines = stack.enter_context(started_restore.shared.machines)
+        machines = started_restore.context.shared(TargetMachines)
         machines.ssh = SshConfig(jump="bastion", known_hosts=host.known_hosts) if jump else SshConfig(port=2222)
-        started_restore.results["server k3s-mgr"]["address"] = "127.0.0.2"
-        setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
-        setups = cast("Any", SimpleNamespace(for_node=lambda *_: setup))
-        route = cluster_restore._api_host_locator(started_restore.shared.context, machines, setups, stack)(
-            started_restore.call("labels")
+        started_restore.set_address("k3s-mgr", "127.0.0.2")
+        started_restore.results["files k3s-mgr"] = ConfiguredApi(
+            kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}"))
         )
-        route = replace(route, node=node)
-        server = urlsplit(cluster_api.open_api_access(route, stack)[0].server)
+        route = replace(AdminApi(started_restore.context)._locate(), node=node)
+        server = urlsplit(open_api_access(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))
         assert select.select([new, live], [], [], 60)[0] == [new]
 

@@ -295,8 +295,8 @@ def test_expected_point_must_be_in_every_vault(backups: TwoVaultBackups) -> None
     """The intact vault does not answer for the replayed one, but can be used alone."""
     backups.replace_repository(backups.snapshot)
     blank, expected = backups.machine("blank"), ("--expect-point", backups.newest["id"])
-    for action in (("--to", "spare"), ("--into", "files"), ("--to", "spare", "--from-vault", "databases")):
-        assert "not found in vault databases" in blank.run("restore", *action, *expected, expect=15).err
+    for action in ("restore --to spare", "extract --into files", "restore --to spare --from-vault databases"):
+        assert "not found in vault databases" in blank.run(*action.split(), *expected, expect=15).err
     blank.run("restore", "--to", "spare", "--plan", "--from-vault", "offsite", *expected)
 
 

@@ -1,4 +1,4 @@
-"""The owner of a database attacks ``restore --table``, which a superuser runs on the live server."""
+"""The owner of a database attacks ``restore-table --table``, which a superuser runs on the live server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
+from drkit.sources.postgres.restore.single_table import restore_table
+from drkit.steps.request import TableRequest
 from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
 from tests.support.waiting import until
 

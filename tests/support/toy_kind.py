@@ -6,9 +6,14 @@ from pathlib import Path
 
 from drkit.common.findings import Finding
 from drkit.common.streams import MemoryStream
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.restorer import Restorer
 from drkit.steps.source import Details, Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.steps.step import Step, StepCall
+from drkit.steps.step_results import StepResult
+from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 
 
@@ -32,9 +37,34 @@ class NoteSource:
         return MemoryStream(content, NoteDetails(lines=count_lines(content), path=str(self.path)).document())
 
 
+class RestoreNote(Step):
+    action = "restore-note"
+    title = "write {path}"
+
+    path: Path
+
+    @property
+    def subject(self) -> str:
+        return self.path.name
+
+    def run(self, call: StepCall) -> StepResult:
+        with self.path.open("wb") as file:
+            stream_archive(call.vault, call.source, file.write, call.task)
+        return StepResult(compared=("checksums of notes",))
+
+
+class NoteRestorer(Restorer):
+    def plan(self, draft: PlanDraft) -> None:
+        for source in draft.selected_of_kind("notes"):
+            step = RestoreNote(source=source.name, path=Path(NoteDetails.of(source).path))
+            draft.add(RestorePhase.EXTERNAL_DATA, step)
+
+
 class Notes(SourceKind[NoteDetails]):
     name = "notes"
     details = NoteDetails
+    needs_cluster = False
+    restorer = NoteRestorer()
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -75,7 +75,7 @@ def modules() -> list[ModuleType]:
 
 def test_every_module_can_be_imported(modules: list[ModuleType]) -> None:
     """Commands import lazily, and mypy accepts the import of a name that exists only for type checking."""
-    assert "drkit.restore.cluster_restore" in {module.__name__ for module in modules}
+    assert "drkit.restore.run" in {module.__name__ for module in modules}
 
 
 def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType]) -> None:
@@ -88,5 +88,5 @@ def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType
         for field in dataclasses.fields(value)
         if field.init and field.type in (bool, bool | None, "bool", "bool | None")
     }
-    assert is_keyword_only["drkit.restore.request.RestoreRequest.old_is_dead"]
+    assert is_keyword_only["drkit.steps.step.StepCall.is_retry"]
     assert [name for name, keyword_only in is_keyword_only.items() if not keyword_only] == []

@@ -108,7 +108,7 @@ def _check_operator_version(context: RuleInput) -> Iterator[Finding]:
             f"CloudNativePG {installed} runs here and drkit supports {oldest} to {newest}: a restore may fail",
             Fix(
                 "use a supported version, or rehearse a restore with this one",
-                commands=("drkit restore --to <target> --rehearsal 4h",),
+                commands=("drkit rehearse start --to <target> --for 4h",),
             ),
             lasting=True,
         )

@@ -29,7 +29,7 @@ def recovery_steps(bundle_name: str) -> list[tuple[str, str]]:
         ("Review the restore plan, then restore.", "drkit restore --to TARGET --plan && drkit restore --to TARGET"),
         (
             "If no target in drkit.yaml is usable, extract the dumps and files into a directory.",
-            "drkit restore --into DIRECTORY",
+            "drkit extract --into DIRECTORY",
         ),
         (
             "Finally, rotate the exposed passphrases, signing key, tokens and SSH keys, and export a new bundle.",

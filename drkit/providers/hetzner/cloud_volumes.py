@@ -52,7 +52,7 @@ def require_attachable(api: HetznerApi, desired: DesiredResources) -> None:
         if volume is None or volume.location not in locations:
             problem = f"is in {volume.location}, where no new server is" if volume else "no longer exists"
             raise PreflightFailed(
-                f"Hetzner volume {volume_id} {problem}", "run --destroy, then restore again with --volumes backup"
+                f"Hetzner volume {volume_id} {problem}", "run drkit teardown, then restore again with --volumes backup"
             )
         if volume.server is not None and volume.server not in new:
             server = existing[volume.server].name if volume.server in existing else volume.server

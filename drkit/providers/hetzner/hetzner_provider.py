@@ -175,7 +175,7 @@ class HetznerProvider:
             ):
                 yield (
                     f"server {server.name}: belongs to the restore {creator}; if that restored the same"
-                    " cluster, check which of the two is in use before you delete one with --destroy"
+                    " cluster, check which of the two is in use before you delete one with drkit teardown"
                 )
 
 

@@ -1,6 +1,6 @@
 """Which servers count as the old cluster's, and everything that a restore does to them at Hetzner.
 
-``drkit.restore.fencing`` decides when. No old server is ever deleted.
+``drkit.restore.step_order`` decides when. No old server is ever deleted.
 
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
 - ``release_addresses`` and ``free_name`` act only with ``--replace``, while the network and the new servers are

@@ -31,7 +31,7 @@ _HINTS = {
     "verify-deep": "drkit verify --deep",
     "prune": "drkit prune",
     "harden": "drkit harden --plan",
-    "reap": "drkit restore --reap --to TARGET; leftover resources are still billed",
+    "reap": "drkit rehearse stop --expired --to TARGET; leftover resources are still billed",
     "check": "drkit check --targets",
     "drills": "drkit drill report",
     "rehearsal": "drkit status",

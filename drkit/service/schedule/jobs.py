@@ -139,7 +139,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # Do not delete objects from the cluster while a drill measures it.
-        yield make_job(REAP, schedule.reap, cluster, "restore", "--reap", *common)
+        yield make_job(REAP, schedule.reap, cluster, "rehearse", "stop", "--expired", *common)
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
         yield make_job(
@@ -151,9 +151,8 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
     elif schedule.rehearsal is not None:
         lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
-        command = ("restore", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--rehearsal", lifetime)
-        # A rehearsal cannot lose data that the backup does not cover, such as an unlisted volume.
-        yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, "--accept-data-loss", *common)
+        command = ("rehearse", "start", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
+        yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:

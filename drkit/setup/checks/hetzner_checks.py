@@ -24,9 +24,8 @@ from drkit.providers.hetzner import project, storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
-from drkit.restore.plan.rebuild_spec import assign_old_nodes
 from drkit.sources.k3s import cluster_topology, details
-from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
+from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog, signing
 

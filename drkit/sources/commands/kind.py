@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
@@ -22,6 +23,9 @@ from drkit.steps.source_kind import (
     diff_value,
 )
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
+
+if TYPE_CHECKING:
+    from drkit.steps.restorer import Restorer
 
 _MAX_SHOWN = 20
 
@@ -74,3 +78,9 @@ class Commands(SourceKind[CommandDetails]):
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
         yield from diff_mappings(new.name, "table", self.details.of(old).counts, self.details.of(new).counts)
         yield from diff_value(new.name, "bytes", old.size, new.size)
+
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.commands.dump_plan import DumpRestorer
+
+        return DumpRestorer()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
@@ -22,6 +23,9 @@ from drkit.steps.source_kind import (
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 from drkit.vault.vault import Vault
+
+if TYPE_CHECKING:
+    from drkit.steps.restorer import Restorer
 
 
 class Datastore(SourceKind[DatastoreDetails]):
@@ -65,6 +69,12 @@ class Datastore(SourceKind[DatastoreDetails]):
         yield from (change for change in Databases().diff(old, new) if change.item != "bytes")
         yield from diff_value(new.name, "k3s", self.details.of(old).k3s, self.details.of(new).k3s)
 
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.k3s.restore.node_plan import DatastoreRestorer
+
+        return DatastoreRestorer()
+
 
 class ServerFiles(SourceKind[ServerFilesDetails]):
     """The configuration, tokens and certificates of k3s on each node."""
@@ -98,6 +108,12 @@ class ServerFiles(SourceKind[ServerFilesDetails]):
         changes = diff_mappings(new.name, "", self.details.of(old).files, self.details.of(new).files)
         return [change.replace(before=None, after=None) for change in changes]
 
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.k3s.restore.node_plan import NodeRestorer
+
+        return NodeRestorer()
+
 
 class Topology(SourceKind[TopologyDetails]):
     """The nodes and the infrastructure around them."""
@@ -129,3 +145,9 @@ class Topology(SourceKind[TopologyDetails]):
         from drkit.sources.k3s.topology_diff import diff_topology
 
         return diff_topology(old, new, vaults)
+
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.k3s.restore.node_plan import TopologyRestorer
+
+        return TopologyRestorer()

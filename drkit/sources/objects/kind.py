@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
@@ -18,6 +19,9 @@ from drkit.steps.source_kind import (
 )
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 from drkit.vault.vault import Vault
+
+if TYPE_CHECKING:
+    from drkit.steps.restorer import Restorer
 
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
 
@@ -58,3 +62,9 @@ class Manifests(SourceKind[ExportDetails]):
         from drkit.sources.objects.stored_export import diff_exports
 
         return diff_exports(old, new, vaults)
+
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.objects.restore.object_plan import ObjectRestorer
+
+        return ObjectRestorer()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
@@ -26,6 +27,11 @@ from drkit.steps.source_kind import (
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
 
+if TYPE_CHECKING:
+    from drkit.steps.request import RestoreRequest
+    from drkit.steps.restorer import Restorer
+    from drkit.steps.step import RecoveryStep
+
 _CLOCK_TOLERANCE_SECONDS = 120
 
 
@@ -36,6 +42,7 @@ class Databases(SourceKind[DumpDetails]):
     details = DumpDetails
     traits = DATABASE_TRAITS
     restores_to_verify = True
+    needs_cluster = False
     verified_last = True
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
@@ -126,6 +133,24 @@ class Databases(SourceKind[DumpDetails]):
         yield from diff_value(name, "bytes", old.size, new.size)
         yield from diff_value(name, "large objects", before.large_objects, after.large_objects)
 
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.postgres.restore.database_plan import DatabaseRestorer
+
+        return DatabaseRestorer()
+
+    def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
+        from drkit.steps.request import LATEST
+
+        is_selected = not request.only or any(selector.startswith(self.name) for selector in request.only)
+        if not (config.wal_databases and request.point == LATEST and is_selected):
+            return ()
+        from drkit.sources.postgres.restore.point_in_time import RecoverFromWal
+
+        target = config.targets.get(request.target)
+        rebuilds = target is not None and not (target.databases_only or request.only or request.is_rehearsal)
+        return [RecoverFromWal(keep_files=rebuilds)]
+
 
 class Globals(SourceKind[GlobalsDetails]):
     """The roles of a server. ``Databases`` discovers them."""
@@ -134,6 +159,7 @@ class Globals(SourceKind[GlobalsDetails]):
     details = GlobalsDetails
     traits = GLOBALS_TRAITS
     restores_to_verify = True
+    needs_cluster = False
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.postgres.verify_dump import verify_roles
@@ -142,3 +168,9 @@ class Globals(SourceKind[GlobalsDetails]):
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         return diff_value(new.name, "statements", self.details.of(old).digest, self.details.of(new).digest)
+
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.postgres.restore.database_plan import RolesRestorer
+
+        return RolesRestorer()

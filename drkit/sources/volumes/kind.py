@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
@@ -20,6 +21,9 @@ from drkit.steps.source_kind import (
     diff_value,
 )
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
+
+if TYPE_CHECKING:
+    from drkit.steps.restorer import Restorer
 
 
 class Volumes(SourceKind[VolumeDetails]):
@@ -64,3 +68,9 @@ class Volumes(SourceKind[VolumeDetails]):
         before, after = self.details.of(old), self.details.of(new)
         yield from diff_value(new.name, "files", before.files, after.files)
         yield from diff_value(new.name, "digest", before.digest, after.digest)
+
+    @property
+    def restorer(self) -> Restorer:
+        from drkit.sources.volumes.volume_plan import VolumeRestorer
+
+        return VolumeRestorer()

@@ -9,7 +9,8 @@ from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.sources.volumes.volume_archive import printable_name
-from drkit.sources.volumes.volume_files import is_within, list_volume_files, parse_volume_paths
+from drkit.sources.volumes.volume_files import is_within, list_volume_files
+from drkit.steps.request import parse_paths
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.point import Point, SourceCopies
 from drkit.vault.points.selection import require_configured_vaults, select_newest, select_point
@@ -37,7 +38,7 @@ class FileList(Value):
 
 def list_files(site: Site, point: str, source: str, path: str, reporter: Reporter) -> FileList:
     """Return the entries at or below a path. The point ``latest`` is the volume's newest backup."""
-    paths = parse_volume_paths([path])
+    paths = parse_paths([path])
     found = _find_backup(site, point, source)
     copies = SourceCopies(found.usable(open_descriptor(found, site.vaults, site.verifier, reporter.warn).sources))
     by_name = copies.with_fallback(

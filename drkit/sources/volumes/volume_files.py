@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from drkit.common.errors import NoSuchPoint, UsageError
+from drkit.common.errors import NoSuchPoint
 from drkit.sources.volumes import volume_archive
 from drkit.sources.volumes.volume_archive import VolumeFile
 from drkit.vault.points.archive_reader import open_checked
@@ -15,16 +14,6 @@ from drkit.vault.vault import Vault
 _BLOCK_BYTES = 256 * 1024
 
 _END_OF_ARCHIVE = bytes(1024)
-
-
-def parse_volume_paths(options: Iterable[str]) -> tuple[str, ...]:
-    """Return paths relative to a volume's root, without those that another one contains."""
-    paths = set()
-    for option in options:
-        if not option or ".." in option.split("/"):
-            raise UsageError(f"--path {option}: expected a path inside the volume, such as invoices/2026")
-        paths.add(posixpath.normpath(option.lstrip("/")))
-    return tuple(sorted(path for path in paths if paths.isdisjoint(volume_archive.parents(path))))
 
 
 def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> dict[str, VolumeFile]:

@@ -11,11 +11,11 @@ from contextlib import suppress
 
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.text_format import join_truncated
-from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.sources.volumes import volume_archive
 from drkit.sources.volumes.volume_archive import VolumeFile, printable_name
 from drkit.sources.volumes.volume_claims import VolumeDirectory
 from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files, select_volume_files
+from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -14,11 +13,9 @@ from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.plan.planner import RestorePlanner
-from drkit.restore.request import RestoreRequest
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.restore.object_steps import BackedUpObjects
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.vault.points.archive_reader import ChecksumReader
 from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.retention import points_to_keep
@@ -26,6 +23,7 @@ from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.restore.step_runner import StepRunner, make_backups, make_plan
 from tests.support.vault.engines import start_verification
 
 
@@ -81,13 +79,13 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     assert (manifests.point, manifests.result, manifests.copies) == (catalog.points[0].id, PARTIAL, 1)
     selection = select_newest(catalog.points)
     assert "v1/secrets" in selection.warnings[0]
-    planner = RestorePlanner(site.config, vaults, load_verifier(site.config), catalog, SystemClock().now())
+    backups = make_backups(site.config, vaults=vaults, verifier=load_verifier(site.config), catalog=catalog)
     expected = {("secrets", "first"), ("things", "second"), ("configmaps", "third")}
-    with ExitStack() as stack:
-        backup = BackedUpObjects(vaults, planner.load_details(selection.chosen), RestoreRequest(), stack)
-        assert {(entry.kind.plural, entry.name) for entry in backup.load().entries} == expected
+    runner = StepRunner(make_plan(), backups.copies(selection.chosen).values(), vaults)
+    backup = BackedUpObjects(runner.context)
+    assert {(entry.kind.plural, entry.name) for entry in backup.load().entries} == expected
     assert [text.partition(": taken from")[0] for text in backup.warnings] == ["example.com/things", "core/secrets"]
-    (directory,) = extract_sources(tmp_path / "out", planner.usable_copies(selection.chosen), vaults, PlainReporter())
+    (directory,) = extract_sources(tmp_path / "out", backups.copies(selection.chosen), vaults, PlainReporter())
     assert {(path.parent.name, path.stem) for path in directory.rglob("*.yaml")} == expected
 
 

@@ -1,5 +1,6 @@
 """A new kind of source needs one file and one line in the registry."""
 
+import shutil
 from pathlib import Path
 from typing import Any, cast
 
@@ -12,7 +13,10 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
+from drkit.restore.extract_files import extract
+from drkit.restore.run import restore, resume
 from drkit.sources.kinds import KINDS
+from drkit.steps.request import RestoreRequest
 from drkit.steps.source_kind import PointDifference
 from drkit.vault.points.signing import load_or_create_signer
 from drkit.vault.site import Site
@@ -34,7 +38,9 @@ def toy_site(todo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sit
     for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(variable, str(tmp_path / variable))
     vaults = {"cluster": {"url": str(tmp_path / "vault"), "passphrase": {"env": "UNUSED"}}}
-    config = Config.model_validate({"vaults": vaults, "signing_key": {"file": tmp_path / "signing.key"}})
+    config = Config.model_validate(
+        {"vaults": vaults, "targets": {"here": {}}, "signing_key": {"file": tmp_path / "signing.key"}}
+    )
     load_or_create_signer(config, may_create=True)
     return site_of(config, {"cluster": MemoryVault("cluster")})
 
@@ -86,3 +92,28 @@ def test_shrinkage_is_reported(toy_site: Site, todo: Path) -> None:
     todo.write_text("")
     (finding,) = back_up(toy_site).shrinkage
     assert "notes/todo shrank (total: 2 → 0 lines)" in finding.message
+
+
+def test_source_is_restored_by_its_own_step(toy_site: Site, todo: Path) -> None:
+    back_up(toy_site)
+    todo.unlink()
+    report = restore(toy_site, RestoreRequest(target="here"), pytest.fail, PlainReporter())
+    assert todo.read_text() == "milk\neggs\n"
+    assert [step.id for step in report.steps] == ["restore-note todo"]
+    assert (report.verified, report.compared) == (True, ("checksums of notes",))
+
+
+def test_failed_restore_is_resumed_from_the_journal(toy_site: Site, todo: Path) -> None:
+    back_up(toy_site)
+    shutil.rmtree(todo.parent)
+    with pytest.raises(FileNotFoundError):
+        restore(toy_site, RestoreRequest(target="here"), pytest.fail, PlainReporter())
+    todo.parent.mkdir()
+    assert resume(toy_site, RestoreRequest(target="here"), pytest.fail, PlainReporter()).verified
+    assert todo.read_text() == "milk\neggs\n"
+
+
+def test_source_is_extracted(toy_site: Site, todo: Path, tmp_path: Path) -> None:
+    back_up(toy_site)
+    (file,) = extract(toy_site, RestoreRequest(), tmp_path / "out", PlainReporter()).files
+    assert file.read_text() == todo.read_text()

@@ -145,7 +145,7 @@ def test_second_setup_with_the_same_name_is_refused(
     for command in commands:
         error = drkit(*command.split(), "--config", "second/drkit.yaml", expect=4).stderr
         assert f"{site.config} also uses the name shop" in error
-    restore = CliRunner().invoke(app, "restore --into out --config second/drkit.yaml")
+    restore = CliRunner().invoke(app, "extract --into out --config second/drkit.yaml")
     assert "also uses the name" not in restore.output
 
     (site.path / "copy.yaml").write_text(site.config.read_text())

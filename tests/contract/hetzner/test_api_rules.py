@@ -13,7 +13,7 @@ from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.provider import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.restore.teardown import reap_restores
+from drkit.restore.rehearsals import reap_restores
 from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.hetzner_api.product_catalog import DEPRECATED_IMAGE

@@ -15,18 +15,17 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
+from drkit.common.state_files import Journal
 from drkit.providers import naming
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import REMOVED, RETAINED, DesiredResources
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.restore.request import RestoreRequest
-from drkit.restore.teardown import reap_restores, reap_target
-from drkit.steps import restore_journal as journal
-from drkit.steps.restore_journal import Journal
-from drkit.steps.step_graph import RestorePlan, Step
+from drkit.restore.rehearsals import reap_restores, reap_target
+from drkit.steps.restore_journal import RestoreEntry, RunStatus, StatusEntry, read_history
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
 from tests.support.http_sink import Sink, sink
+from tests.support.restore.step_runner import make_plan, write_journal
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})
@@ -140,14 +139,10 @@ class SchedulerHost:
         """Run the scheduler's hourly ``reap`` job and return its exit code."""
         return CliRunner().invoke(app, ["schedule", "once", "reap", "--config", str(self.config)]).exit_code
 
-    def begin_rehearsal(self, target: str, expires: datetime) -> Journal:
+    def begin_rehearsal(self, target: str, expires: datetime) -> Journal[RestoreEntry]:
         """Create the journal of a rehearsal."""
-        step = Step("machine", "machine make", "make it")
-        return journal.create_journal(
-            target,
-            f"{expires:%Y%m%dt%H%M%Sz}-abc123",
-            RestorePlan(target, (step,), (), (), request=RestoreRequest(expires=format_timestamp(expires))).as_json(),
-        )
+        plan = make_plan(target=target, expires=expires)
+        return write_journal(plan, restore_id=f"{expires:%Y%m%dt%H%M%Sz}-abc123")
 
     def pop_notifications(self) -> list[tuple[str, str]]:
         """Return the notifications received since the last call."""
@@ -190,7 +185,7 @@ def test_scheduler_removes_expired_rehearsals_and_reports_failures(
     assert "the job reap failed" in message
     assert "expired rehearsal may remain on other" in message
     assert project_state(api) == with_active
-    expired.write(status=journal.DESTROYED)
+    expired.append(StatusEntry(status=RunStatus.REMOVED))
     assert machine.run_reap_job() == 0
     assert [kind for kind, _ in machine.pop_notifications()] == ["success"]
 
@@ -200,8 +195,6 @@ def test_removed_rehearsal_causes_no_later_alert(
 ) -> None:
     restore_journal = machine.begin_rehearsal("new", datetime.now(UTC) - timedelta(minutes=1))
     assert machine.run_reap_job() == 0
-    state = journal.read_journal(restore_journal)
-    assert state is not None
-    assert state.destroyed
+    assert read_history(restore_journal.path).destroyed
     monkeypatch.setenv("PROJECT", "revoked")
     assert machine.run_reap_job() == 0

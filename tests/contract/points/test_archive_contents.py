@@ -20,6 +20,7 @@ from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.vault.points.descriptor import Descriptor
+from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import select_newest, select_point
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
@@ -151,15 +152,15 @@ def test_unreachable_host_is_a_warning_in_a_complete_backup(site: ClusterSite) -
 
 
 def test_manifests_are_written_out_as_a_tree(site: ClusterSite, tmp_path: Path) -> None:
-    """``restore --into`` gives one readable file for each object, and refuses to write over anything."""
+    """``extract --into`` gives one readable file for each object, and refuses to write over anything."""
     sealed = site.backup(topology=True)
     out = tmp_path / "out"
     vaults = {"cluster": site.vault}
-    trees = extract_sources(out, sealed.sources, vaults, PlainReporter())
+    trees = extract_sources(out, SourceCopies(sealed.sources), vaults, PlainReporter())
     assert [path.name for path in trees] == ["manifests", "topology-topology.json"]
     paths = [path.relative_to(out) for path in out.rglob("*.yaml")]
     assert any("hours" in path.name and "shop" in path.parts for path in paths), paths
     assert json.loads((out / "topology-topology.json").read_text())["nodes"][0]["name"] == "w1"
     assert {path.stat().st_mode & 0o077 for path in out.rglob("*")} == {0}
     with pytest.raises(TargetNotEmpty):
-        extract_sources(out, sealed.sources, vaults, PlainReporter())
+        extract_sources(out, SourceCopies(sealed.sources), vaults, PlainReporter())

@@ -5,25 +5,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
+from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, PODS, SECRETS
-from drkit.sources.postgres.restore.cnpg_clone import create_or_clone, unless_cloned
+from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
-from drkit.steps.executor import StepAction
-from drkit.steps.step_graph import RolesDetails
+from drkit.sources.postgres.restore.database_steps import CreatedCluster, CreateRoles
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.contract.restore.test_cnpg_recreate import MAIN, memory_server, names, start_primary
+from tests.support.builders import source
 from tests.support.certificates import Authority
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.dump_routes import start_server
+from tests.support.restore.step_runner import StepRunner, make_plan
 from tests.unit.restore.test_cnpg_recreate import ID, cluster, secret
 
 __all__ = ["memory_server"]
@@ -66,20 +67,20 @@ def test_another_collation_version_falls_back_to_dumps(
     memory_server.add(SECRETS, *(secret(f"main-db-{name}", **certificate) for name in ("server", "ca", "replication")))
     (tmp_path / "base.tar").touch()
     physical = {"file": str(tmp_path / "base.tar"), "image": "postgresql", "architecture": "any"}
-    roles, warnings = RolesDetails(source="globals", all=True, cluster=str(MAIN)), list[str]()
-    context = SimpleNamespace(
-        plan=SimpleNamespace(details_of=lambda *_: [roles]),
-        sources={"globals": SimpleNamespace(details={"physical": physical})},
-    )
-    call: Any = SimpleNamespace(restore=ID, warn=warnings.append, note=print, step=SimpleNamespace(details=roles))
+    roles = CreateRoles(source="globals", cluster=Ref(MAIN.namespace, MAIN.name))
+    runner = StepRunner(make_plan(), [source("globals", details={"physical": physical})])
     with start_server(lab_directory) as donor:
         donor.create(f"""create collation german (provider = icu, locale = 'de' {version});
             create table word (spelling text collate german primary key)""")
         api = ClusterWithDonor(memory_server, LocalPod(donor.postgres, donor.directory / "postgres"))
         replacement = build_replacement(cluster(), [], {}, ID)
-        result = create_or_clone(cast("Any", api), cast("Any", context), call, MAIN, replacement)
+        cloned = create_or_clone(api, runner.call(roles), MAIN, replacement)
     assert list(memory_server.objects[CLUSTERS.path][0]["spec"]["bootstrap"]) == [bootstrap]
     assert [names(memory_server, kind) for kind in (PODS, SERVICES, POLICIES)] == [["main-db-1"], [], []]
-    assert ["another version of the collation german" in text for text in warnings] == ([True] if version else [])
-    call.results = {"create": result}
-    assert unless_cloned(StepAction(lambda _: {"loaded": True})).run(call) == ({"loaded": True} if version else None)
+    assert ["another version of the collation german" in text for text in runner.texts("warning")] == (
+        [True] if version else []
+    )
+    runner.results["postgres"] = CreatedCluster(cluster=Ref(MAIN.namespace, MAIN.name), cloned=cloned)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CreateRoles, "run_on_server", lambda *_: None)
+        assert runner.run(roles).skipped == (not version)

@@ -188,7 +188,9 @@ def test_cluster_is_recreated_once_from_the_saved_spec(memory_server: MemoryApi)
         polls.append(1)
         start_primary(memory_server)
 
-    primary = create_cluster(make_client(memory_server), MAIN, ID, pause=pause)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("drkit.common.process.pause", pause)
+        primary = create_cluster(make_client(memory_server), MAIN, ID)
     assert (primary.pod, polls) == ("main-db-1", [1])
     recreated = copy.deepcopy(memory_server.objects[CLUSTERS.path][0])
     assert recreated["metadata"]["annotations"] == {RESTORE_ID_ANNOTATION: ID}
@@ -210,7 +212,9 @@ def test_unavailable_webhook_is_retried_but_a_rejection_is_not(memory_server: Me
         if fault.seen == fault.times and memory_server.objects[CLUSTERS.path]:
             start_primary(memory_server)
 
-    create_cluster(make_client(memory_server), MAIN, ID, pause=pause)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("drkit.common.process.pause", pause)
+        create_cluster(make_client(memory_server), MAIN, ID)
     assert len(pauses) == 4
     reset_objects(memory_server)
     remove_old_cluster(make_client(memory_server), MAIN, {}, "another")
@@ -232,6 +236,6 @@ def test_foreign_or_missing_cluster_is_refused(memory_server: MemoryApi) -> None
 def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(memory_server: MemoryApi) -> None:
     recreated = build_replacement(cluster(), [], {}, ID)
     memory_server.objects.clear()
-    with pytest.raises(RestoreFailed, match=r"postgres/main-db: it has no primary yet, after 0 s"):
+    with pytest.raises(RestoreFailed, match=r"after 0 s waiting for postgres/main-db: it has no primary yet"):
         create_cluster(make_client(memory_server), MAIN, ID, recreated, seconds=0)
     assert names(memory_server, CLUSTERS) == ["main-db"]

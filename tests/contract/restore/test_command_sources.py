@@ -14,14 +14,16 @@ import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
 from drkit.common.errors import ConfigurationError, RestoreFailed, SourceFailed, VerificationFailed
-from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.sources.commands.command_source import check_command
+from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.kinds import kind_of
+from drkit.sources.objects.restore.refused_objects import AppliedObjects
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.api_server import resource
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
+from tests.support.restore.step_runner import MANIFESTS
 from tests.support.vault.verify_source import ContentReport, verify_source
 
 
@@ -45,7 +47,7 @@ def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, t
     pod.restore(entry)
     assert new.read_bytes() == old.read_bytes()
     assert "cannot verify" in pod.warnings[0]
-    assert pod.result == {"unverified": entry.name}
+    assert pod.result == LoadedDump(unverified=True)
 
 
 @pytest.mark.parametrize(("script", "message"), [("echo half; echo Killed >&2; exit 7", "Killed"), (":", "is empty")])
@@ -58,9 +60,9 @@ def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str,
 def test_refused_claim_or_workload_does_not_stop_the_restore(
     pod: CommandPod, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr("drkit.restore.workload_data._RECREATE_SECONDS", -1.0)
+    monkeypatch.setattr("drkit.sources.commands.dump_step._RECREATE_SECONDS", -1.0)
     entry = pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]})
-    pod.earlier_results = {"objects apply": {"refused_objects": [[f"manifests/shop/{name}", "denied"]]}}
+    pod.earlier_results = {"objects apply": AppliedObjects(refused={f"manifests/shop/{name}": "denied"})}
     assert pod.restore(entry, MANIFESTS) == [f"{name} was refused: denied"]
     with pytest.raises(RestoreFailed, match="denied"):
         pod.restore(entry, MANIFESTS, switch_off=True)
@@ -146,7 +148,7 @@ def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp
     assert "shares its volume data" in pod.restore(entry, namespaces=(("live", "shop"),))[0]
     assert not (tmp_path / "db").exists()
     assert not pod.restore(entry)
-    assert pod.result == {"rows": 5, "compared": ["counts of rows"]}
+    assert pod.result == LoadedDump(records=5, compared=("counts of rows",))
 
 
 def test_later_pod_of_a_stateful_set_never_stands_in_for_the_first(pod: CommandPod) -> None:

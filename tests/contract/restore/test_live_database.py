@@ -115,6 +115,7 @@ def test_data_that_cannot_be_saved_is_overwritten_only_on_request(
 ) -> None:
     data.unlink()
     assert "--accept-data-loss" in pod.restore(entry)[0]
+    assert pod.restore(entry, accept_data_loss=True, losses=("the option was given for a missing source",))
     assert not data.exists()
     assert not pod.restore(entry, accept_data_loss=True)
     assert "cannot save the live data" in pod.warnings[0]
@@ -131,7 +132,7 @@ def test_damaged_sqlite_file_is_replaced_and_kept(pod: CommandPod, data: Path, d
     assert "1 of 2 rows" in pod.restore(entry.replace(details={**entry.details, "counts": {"notes": 2}}))[0]
     assert data.read_bytes() == damaged
     assert not pod.restore(entry)
-    assert pod.result["rows"] == 1
+    assert pod.result.records == 1
     assert b"".join(path.read_bytes() for path in data.parent.glob("*.drkit-damaged")) == damaged
 
 

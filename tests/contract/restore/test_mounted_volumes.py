@@ -128,7 +128,7 @@ def test_mounted_volume_is_restored_into_a_new_file_system(
     (node.cluster.path / "lost+found").mkdir(parents=True)
     restore = Restore(node.cluster, node, vault, entry)
     restore.load()
-    assert restore.verify()["files"] == 5
+    assert restore.verify().files == 5
     assert contents(node.cluster.path) == before
     assert not node.pods
 
@@ -157,22 +157,22 @@ def test_volume_that_is_unmounted_during_the_backup_fails_it(node: KubeletNode) 
 def test_surviving_volume_is_filled_only_if_it_is_empty(node: KubeletNode) -> None:
     restore = Restore(node.cluster, node, *node.back_up_volume(), survived=True)
     (node.cluster.path / "invoices/newer").touch()
-    assert restore.load()["skipped"]
+    assert restore.load().skipped
     assert (node.cluster.path / "invoices/newer").exists()
     shutil.rmtree(node.cluster.path / "invoices")
     restore.load()
-    assert restore.verify()["files"] == 5
+    assert restore.verify().files == 5
 
 
 def test_load_starts_over_after_a_damaged_archive(node: KubeletNode) -> None:
     vault, entry = node.back_up_volume()
     shutil.rmtree(node.cluster.path / "invoices")
     with pytest.raises(VerificationFailed, match="checksum"):
-        Restore(node.cluster, node, vault, replace(entry, sha256="0")).load()
+        Restore(node.cluster, node, vault, entry.replace(sha256="0")).load()
     (node.cluster.path / "of the damaged copy").touch()
     restore = Restore(node.cluster, node, vault, entry)
     restore.load(resumed=True)
-    assert restore.verify()["files"] == 5
+    assert restore.verify().files == 5
 
 
 def test_pod_cannot_redirect_restored_files_to_the_node(node: KubeletNode, tmp_path: Path) -> None:
@@ -229,8 +229,8 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     setup = Site(config, cast("Any", vaults), load_verifier(config), tmp_path)
     api = connect(node.cluster.api.access)
     monkeypatch.setattr("drkit.vault.site.open_site", lambda _: setup)
-    monkeypatch.setattr("drkit.sources.k3s.restore.cluster_api.AdminApi.api", lambda *_: api)
-    monkeypatch.setattr("drkit.restore.workload_data.connect_node", lambda *_: node)
+    monkeypatch.setattr("drkit.target.admin_api.AdminApi.api", lambda *_: api)
+    monkeypatch.setattr("drkit.sources.volumes.volume_steps.connect_node", lambda *_: node)
     return Live(node.cluster.path)
 
 
@@ -272,7 +272,7 @@ def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
     assert len(listed) == 6
     assert {file["path"]: (file["mode"], file["size"]) for file in listed}["invoices/2026/1.pdf"] == ("-rwsr-xr-x", 19)
     assert SOURCE in live.run("points", "files", "latest", "volumes", expect=2)
-    extract = ("restore", "--into", str(tmp_path / "out"), "--only", SOURCE, "--path")
+    extract = ("extract", "--into", str(tmp_path / "out"), "--only", SOURCE, "--path")
     live.run(*extract, "invoices/202", expect=15)
     live.run(*extract, "../etc", expect=2)
     live.run(*extract, "invoices", "--only", "manifests", expect=2)

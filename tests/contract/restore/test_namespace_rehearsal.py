@@ -3,40 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from drkit.cluster.kube.api import Resource
-from drkit.cluster.kube.client import HttpApi, connect
-from drkit.common.clock import SystemClock, format_timestamp
+from drkit.cluster.kube.client import connect
 from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
-from drkit.restore.context import RestoreContext
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import PARTIAL
-from drkit.restore.request import RestoreRequest
 from drkit.service.cronjobs.cronjob_objects import labels as own_labels
-from drkit.sources.k3s.restore.cluster_api import AdminApi
-from drkit.sources.k3s.restore.server_access import TargetMachines
-from drkit.sources.objects.restore.isolation import (
+from drkit.sources.objects.restore.object_steps import ApplySelectedObjects
+from drkit.target.rehearsal_namespaces import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
     create_namespaces,
+    delete_namespaces,
     namespace_labels,
     reap_namespaces,
 )
-from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE
-from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step
-from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.restore.step_runner import RESTORE_ID, StepRunner, make_plan
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -108,41 +97,12 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
         yield cluster
 
 
-class _MemoryTarget:
-    """A restore target that connects to the in-memory API."""
-
-    def __init__(self, api: MemoryApi) -> None:
-        self._api = connect(api.access)
-
-    def api(self, _: StepCall) -> HttpApi:
-        return self._api
-
-
 def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str:
     """Restore a subset of ``docfast`` into ``docfast-copy`` and return the restore ID."""
-    request = RestoreRequest(
-        only=(f"manifests/{part}",), namespaces=(("docfast", "docfast-copy"),), expires=format_timestamp(expires)
-    )
-    step = Step("objects apply", cluster_plan.APPLY, "apply", (), PendingDataDetails())
-    sources = {source.name: source for source in site.backup().sources}
-    plan, clock = RestorePlan("here", (step,), (), (), PARTIAL, request=request), SystemClock()
-    restore_journal = journal.create_journal("here", "20260301t120000z-abc123", plan.as_json())
-    attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
-    context = RestoreContext(
-        plan,
-        site.config,
-        {"cluster": site.vault},
-        sources,
-        {},
-        clock=clock,
-        reporter=RecordingReporter(),
-    )
-    with ExitStack() as stack, TargetMachines(plan, site.config) as machines:
-        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, request, stack)
-        actions = ObjectSteps(context, machines, sealed, cast("AdminApi", _MemoryTarget(site.api))).actions()
-        with RecordingReporter().task("apply") as task:
-            actions[cluster_plan.APPLY].run(StepCall(step, attempt, is_retry=False, results={}, task=task))
-    return restore_journal.restore
+    plan = make_plan(only=(f"manifests/{part}",), namespaces=(("docfast", "docfast-copy"),), expires=expires)
+    runner = StepRunner(plan, site.backup().sources, {"cluster": site.vault}, api=connect(site.api.access))
+    runner.run(ApplySelectedObjects(objects=part))
+    return RESTORE_ID
 
 
 def objects_in(site: ClusterSite, kind: Resource, namespace: str) -> dict[str, Any]:
@@ -175,3 +135,11 @@ def test_vault_key_is_excluded_when_only_secrets_are_restored(site: ClusterSite)
     rehearse(site, NOW, "docfast/Secret")
     assert set(objects_in(site, SECRETS, "docfast-copy")) == {"of-the-application"}
     assert objects_in(site, CRON_JOBS, "docfast-copy") == {}
+
+
+def test_a_stopped_rehearsal_loses_only_its_own_namespaces(memory_server: MemoryApi) -> None:
+    api = connect(memory_server.access)
+    create_namespaces(api, ["a-copy"], namespace_labels("first", NOW))
+    create_namespaces(api, ["b-copy"], namespace_labels("second", NOW))
+    assert [removed.name for removed in delete_namespaces(api, "second")] == ["b-copy"]
+    assert names(memory_server) == {"default", "docfast", "a-copy"}

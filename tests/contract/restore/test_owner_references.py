@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -14,18 +13,18 @@ import pytest
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import connect
-from drkit.common.clock import SystemClock
-from drkit.restore.context import RestoreContext
-from drkit.restore.request import RestoreRequest
-from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
+from drkit.sources.objects.restore.object_steps import (
+    ApplyManifests,
+    ApplySelectedObjects,
+    RestoreOwners,
+    VerifyObjects,
+)
 from drkit.sources.postgres.restore.cnpg_recreate import remove_old_cluster
-from drkit.sources.postgres.restore.database_actions import PodDatabaseSteps
-from drkit.steps.step_graph import RestorePlan, Step
+from drkit.steps.step import Step
 from drkit.vault.points.descriptor import OK, SourceEntry
-from tests.e2e.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
-from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
+from tests.support.restore.step_runner import RESTORE_ID, StepRunner, make_plan
 
 SECRETS = resource("secrets", "Secret")
 INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")
@@ -71,28 +70,18 @@ def metadata_of(api: MemoryApi, kind: Resource) -> Object:
 @contextmanager
 def restoring(
     site: ClusterSite, mode: str = "manifests", steps: tuple[Step, ...] = (), **options: Any
-) -> Iterator[ActionRunner]:
+) -> Iterator[StepRunner]:
     """Back up the objects and yield the actions of a restore; mode ``manifests`` starts from an empty cluster."""
     sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
-    for name in filter(None, (step.details.source for step in steps)):
+    for name in filter(None, (step.source for step in steps)):
         sources[name] = SourceEntry(name=name, kind="database", vault="cluster", status=OK)
     if mode == "manifests":
         site.api.objects.clear()
-    plan, api = RestorePlan("new", steps, (), mode=mode, request=RestoreRequest(**options)), connect(site.api.access)
-    context = RestoreContext(
-        plan,
-        site.config,
-        {"cluster": site.vault},
-        sources,
-        {},
-        clock=SystemClock(),
-        reporter=RecordingReporter(),
-    )
-    target: Any = SimpleNamespace(planned={}, api=lambda _: api)
-    with ExitStack() as stack:
-        sealed = BackedUpObjects(context.vaults, sources, RestoreRequest(**options), stack)
-        actions = ObjectSteps(context, target, sealed, target).actions() | PodDatabaseSteps(context, target).actions()
-        yield ActionRunner(actions, FakeJournal([]))
+    apply = ApplyManifests() if mode == "manifests" else ApplySelectedObjects(objects="")
+    plan = make_plan(apply, RestoreOwners(), VerifyObjects(), *steps, mode=mode, **options)
+    runner = StepRunner(plan, sources.values(), {"cluster": site.vault}, api=connect(site.api.access))
+    with runner.context.stack:
+        yield runner
 
 
 @pytest.mark.parametrize("kind", [CERTIFICATES, SEALED, EXTERNAL, BUNDLES], ids=lambda kind: kind.kind)
@@ -106,9 +95,9 @@ def test_generated_secret_refers_to_its_restored_owner(site: ClusterSite, kind: 
         assert metadata_of(site.api, SECRETS).get("ownerReferences") == expected != [reference]
         before = copy.deepcopy(site.api.objects)
         work.run("apply")
-        assert work.run("objects")["equal"]
+        assert work.run("objects").equal
         assert site.api.objects == before
-        assert work.journal.texts("warning") == []
+        assert work.texts("warning") == []
 
 
 def test_plain_references_of_any_kind_are_restored(site: ClusterSite) -> None:
@@ -127,7 +116,7 @@ def test_pooler_secret_belongs_to_the_new_cluster_after_the_load(site: ClusterSi
     add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
     with restoring(site, mode) as work:
         if mode == "etcd":
-            remove_old_cluster(connect(site.api.access), PostgresCluster("shop", "db"), {}, RESTORE)
+            remove_old_cluster(connect(site.api.access), PostgresCluster("shop", "db"), {}, RESTORE_ID)
         else:
             site.api.objects.clear()
             work.run("apply")
@@ -146,7 +135,7 @@ def test_owner_that_an_operator_generates_is_found_later_or_reported(site: Clust
         work.run("apply")
         work.run("objects")
         assert "ownerReferences" not in metadata_of(site.api, SECRETS)
-        assert "Secret shop/tls (Certificate tls not found)" in "".join(work.journal.texts("warning"))
+        assert "Secret shop/tls (Certificate tls not found)" in "".join(work.texts("warning"))
         reference = add(site.api, CERTIFICATES, "tls", uid="new")
         work.run("objects")
         assert metadata_of(site.api, SECRETS)["ownerReferences"] == [reference]
@@ -214,6 +203,6 @@ def test_objects_that_act_on_databases_are_applied_after_the_load(site: ClusterS
     with restoring(site) as work:
         work.run("apply")
         assert not site.api.objects.get(kind.path)
-        assert work.run("objects")["equal"]
+        assert work.run("objects").equal
         assert metadata_of(site.api, kind)["name"] == "shop"
-        assert work.journal.texts("warning") == []
+        assert work.texts("warning") == []

@@ -5,25 +5,22 @@ from __future__ import annotations
 import io
 import os
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import TargetNotEmpty
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.resolve_spec import resolve_rebuild
-from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, NewNode, OldNode
-from drkit.sources.k3s.restore.node_steps import NodeSetups
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, OldNode
+from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.server_files import ServerFilesSource
-from drkit.steps.step_graph import RestorePlan
+from drkit.target.machines import NewNode
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.lab.node_access import read_source
+from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
+from tests.support.restore.step_runner import StepRunner
 from tests.support.vault.memory_vault import MemoryVault, store_source
-from tests.unit.restore import test_resolve_spec
 from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
 
 FILE = "/srv/own/file"
@@ -192,12 +189,11 @@ def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -
     entry = store_source(vault, ServerFilesSource(DirectoryNode(tmp_path / "k3s-mgr", CASES["flannel"])))
     (warning,) = entry.details["warnings"]
     assert f"k3s-mgr: a setting names {FILE}" in warning
-    sealed = test_resolve_spec.make_backup([*test_resolve_spec.reference_sources()[:2], entry])
-    config = test_resolve_spec.config(provider="hetzner")
-    derived = resolve_rebuild("new-cluster", config, sealed, RestoreRequest(mode="etcd"), frozenset(sealed.sources))
-    assert warning in derived.warnings
-    plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), ())
-    assert NodeSetups(plan, {"cluster": vault}, sealed.sources, cast("Any", None)).missing_files() == [warning]
+    backup = make_backup([*reference_sources()[:2], entry])
+    plan = resolve_restore(backup, target={})
+    assert warning in plan.warnings
+    runner = StepRunner(plan, backup.sources.values(), {"cluster": vault})
+    assert NodeSetups(runner.context).missing_files() == [warning]
 
 
 def test_large_archived_files_do_not_stop_a_restore(tmp_path: Path) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from drkit.common.errors import RestoreFailed
+from drkit.common.values import Ref
 from drkit.sources.objects.restore.isolation import RehearsalFilter
-from drkit.steps.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
+from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
+from drkit.sources.postgres.restore.database_steps import DatabaseStep, LoadDatabase
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite
@@ -25,7 +27,7 @@ def test_refused_objects_are_retried_at_the_end_and_then_named(site: ClusterSite
         site.api.fail("configmaps/bad[?]", status=422, times=100, body=b'{"message": "invalid"}')
         work.run("apply")
         assert not site.api.objects.get(quotas.path)
-        assert not work.run("objects")["equal"]
+        assert not work.run("objects").equal
     retry = "drkit restore --to new --point latest --only manifests/shop/configmaps/bad"
     assert work.unrestored == [("ConfigMap shop/bad", "invalid", retry)]
     assert len(site.api.objects[quotas.path]) == 1
@@ -46,7 +48,7 @@ def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
     with restoring(site) as work:
         work.run("apply")
         site.api.objects[services.path][0]["spec"]["ports"][0]["nodePort"] = 31000
-        assert work.run("objects")["differing_objects"] == 1
+        assert work.run("objects").differing_objects == 1
     assert [item[:2] for item in work.unrestored] == [
         ("fields of core/services shop/web", "spec.ports[0].nodePort changed")
     ]
@@ -56,7 +58,7 @@ def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
     site: ClusterSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "drkit.sources.objects.restore.object_steps.create_or_clone", lambda *_: {}
+        "drkit.sources.postgres.restore.cnpg_step.create_or_clone", lambda *_: False
     )  # no operator runs here
     poolers = resource("poolers", "Pooler", CLUSTERS.group)
     site.api.resources.append(poolers)
@@ -69,12 +71,12 @@ def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
     with restoring(site) as work:
         site.api.fail("poolers/bad[?]", status=422, times=100, body=b'{"message": "invalid"}')
         work.run("apply")
-        work.run("postgres", PostgresDetails(cluster="shop/db"))
+        work.run(RecreateCluster(cluster=Ref("shop", "db")))
         assert [pooler["spec"]["instances"] for pooler in site.api.objects[poolers.path]] == [0]
         work.run("objects")
     [(subject, reason, retry)] = work.unrestored
     assert (subject, reason) == ("Pooler shop/bad", "invalid")
-    assert retry.endswith("/bad --accept-incomplete")
+    assert retry.endswith("/bad --accept-data-loss")
 
 
 def test_status_that_a_live_controller_wrote_is_kept(site: ClusterSite) -> None:
@@ -103,13 +105,13 @@ def _add_refused_cluster(site: ClusterSite) -> None:
 
 def test_refused_cluster_is_named_with_its_databases(site: ClusterSite) -> None:
     _add_refused_cluster(site)
-    load = DatabaseDetails(cluster="shop/db", database="orders", source="database/shop/db/orders")
-    with restoring(site, steps=(Step("load", "pod-load", "", details=load),)) as work:
+    load = LoadDatabase(cluster=Ref("shop", "db"), database="orders", source="database/shop/db/orders")
+    with restoring(site, steps=(load,)) as work:
         work.run("apply")
-        work.run("postgres", PostgresDetails(cluster="shop/db"))
+        work.run(RecreateCluster(cluster=Ref("shop", "db")))
         cluster, database = work.unrestored
-        for action in ("create", "load", "analyze", "verify", "rename-database", "settings"):
-            assert work.run(f"pod-{action}", load) == {"skipped": True}
+        for step_class in DatabaseStep.__subclasses__():
+            assert work.run(step_class.model_validate(dict(load))).skipped
         work.run("owners")
         work.run("objects")
     assert cluster[:2] == ("Cluster shop/db", "invalid")
@@ -120,14 +122,14 @@ def test_refused_cluster_is_named_with_its_databases(site: ClusterSite) -> None:
 def test_refused_cluster_stops_a_strict_restore_and_a_switch_off(site: ClusterSite, *, strict: bool) -> None:
     _add_refused_cluster(site)
     with restoring(site, strict=strict, switch_off=not strict) as work, pytest.raises(RestoreFailed, match="invalid"):
-        work.run("postgres", PostgresDetails(cluster="shop/db"))
+        work.run(RecreateCluster(cluster=Ref("shop", "db")))
 
 
 def test_claim_that_missed_its_data_is_not_created_empty_at_the_end(site: ClusterSite) -> None:
     claims = resource("persistentvolumeclaims", "PersistentVolumeClaim")
     add(site.api, claims, "data")
-    step = Step("apply", "apply", "", details=PendingDataDetails(volumes=("shop/data",)))
-    with restoring(site, steps=(step,)) as work:
+    with restoring(site) as work:
+        work.context.plan.pending.claims.append(Ref("shop", "data"))
         site.api.fail("claims/data[?]", status=422, body=b'{"message": "invalid"}')
         work.run("apply")
         work.run("objects")

@@ -21,9 +21,12 @@ from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.steps import restore_journal as journal
+from drkit.common.values import from_document
+from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths, read_history
+from drkit.steps.step import RestorePlan
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.descriptor import UncoveredVolume
+from tests.support.restore.step_runner import write_journal
 from tests.support.vault.engines import site_of
 
 CONFIG = """
@@ -38,6 +41,7 @@ targets:
   spare: {databases: [{name: docfast, dsn: {env: SPARE_DSN}}]}
   hosts: {servers: [{name: s1, address: 198.51.100.7}]}
 """
+SERVER_STARTED = StatusEntry(step="server k3s-mgr", status=RunStatus.STARTED)
 TOPOLOGY = {
     "format": 1,
     "nodes": [
@@ -94,9 +98,9 @@ class RestoreCli:
             site_of(config, open_vaults(config)), SOURCES, SystemClock(), PlainReporter(), uncovered=[volume]
         ).descriptor.complete
 
-    def run(self, *arguments: str, expect: int = 0) -> Result:
-        """Run ``drkit restore``."""
-        result = CliRunner().invoke(app, ["restore", "--config", str(self._file), *arguments])
+    def run(self, *arguments: str, command: str = "restore", expect: int = 0) -> Result:
+        """Run a command."""
+        result = CliRunner().invoke(app, [*command.split(), "--config", str(self._file), *arguments])
         assert result.exit_code == expect, result.output
         return result
 
@@ -141,7 +145,6 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert "load postgres/main-db/docfast" in ids
     assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES}
     assert all(entry["age"] >= 0 for entry in plan["sources"])
-    assert plan["estimate"]["never_run"]
     assert cli.plan("--to", "new-cluster")["steps"] == plan["steps"]
     fresh = cli.plan("--to", "new-cluster", "--mode", "manifests")
     assert "objects apply" in [step["id"] for step in fresh["steps"]]
@@ -180,7 +183,7 @@ def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_
 
 def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster", "--only", "databases/docfast")
-    assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "pod-roles", "pod-create"]
+    assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "roles", "create"]
     plan = cli.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
     assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
     assert plan["steps"][1]["title"] == "apply docfast/Deployment/web"
@@ -202,17 +205,18 @@ def test_volume_without_backup_requires_accepting_data_loss(cli: RestoreCli) -> 
     refused = cli.run("--to", "new-cluster", expect=16)
     assert "docfast/uploads" in refused.stderr
     assert "--accept-data-loss" in refused.stderr
-    assert journal.latest_journal("new-cluster") is None
+    assert not journal_paths("new-cluster")
 
 
 def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: RestoreCli, tmp_path: Path) -> None:
     reduced_config = cli.without("databases")
     refused = cli.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
     assert "only vault databases has database/postgres/main-db/docfast" in refused.stderr
+    assert "no backup of docfast/uploads" in refused.stderr, "the option would accept this loss too"
     assert "add vaults.databases again" in refused.stderr
-    cli.run("--config", reduced_config, "--into", str(tmp_path / "out"), expect=4)
+    cli.run("--config", reduced_config, "--into", str(tmp_path / "out"), command="extract", expect=4)
     assert not (tmp_path / "out").exists()
-    plan = cli.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
+    plan = cli.plan("--config", reduced_config, "--to", "new-cluster", "--accept-data-loss")
     assert "datastore" in {entry["source"] for entry in plan["sources"]}
     assert any("database/postgres/main-db/docfast is missing" in warning for warning in plan["warnings"])
     with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
@@ -222,15 +226,14 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: Restor
 def test_failed_preflight_leaves_no_journal(cli: RestoreCli) -> None:
     refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=4)
     assert "targets.new-cluster.ssh.key" in refused.stderr
-    assert journal.latest_journal("new-cluster") is None
-    cli.run("--to", "new-cluster", "--destroy", expect=16)
+    assert not journal_paths("new-cluster")
+    cli.run("--to", "new-cluster", command="teardown", expect=16)
 
 
 @contextmanager
 def interrupted_restore(cli: RestoreCli, target: str) -> Iterator[None]:
     """Create the journal of a restore that was killed while creating a server."""
-    restore_journal = journal.create_journal(target, "20260301t040000z-abc123", cli.plan("--to", target))
-    restore_journal.write(step="server k3s-mgr", status=journal.STARTED)
+    restore_journal = write_journal(from_document(RestorePlan, cli.plan("--to", target)), SERVER_STARTED)
     try:
         yield
     finally:
@@ -243,33 +246,31 @@ def test_interrupted_restore_blocks_a_new_one(cli: RestoreCli) -> None:
         refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=16)
         assert "was interrupted, and its resources still exist" in refused.stderr
         assert "--resume" in refused.stderr
-        assert "--destroy" in refused.stderr
-        rehearsed = cli.run("--to", "new-cluster", "--rehearsal", "1h", "--mode", "manifests", expect=16)
-        assert "--destroy" in rehearsed.stderr, "only the latest restore can be resumed"
+        assert "drkit teardown" in refused.stderr
+        rehearsed = cli.run("--to", "new-cluster", "--mode", "manifests", command="rehearse start", expect=16)
+        assert "drkit teardown" in rehearsed.stderr, "only the latest restore can be resumed"
 
 
 def test_restore_of_another_cluster_is_neither_resumed_nor_destroyed(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster")
     assert plan["cluster"]
-    other = journal.create_journal("new-cluster", "20260301t040000z-abc123", {**plan, "cluster": "another"})
-    other.write(step="server k3s-mgr", status=journal.STARTED)
+    other = write_journal(from_document(RestorePlan, {**plan, "cluster": "another"}), SERVER_STARTED)
     try:
         assert (
             "no restore to new-cluster was interrupted" in cli.run("--to", "new-cluster", "--resume", expect=16).stderr
         )
-        assert "no restore to new-cluster was started" in cli.run("--to", "new-cluster", "--destroy", expect=16).stderr
+        assert (
+            "no restore to new-cluster was started"
+            in cli.run("--to", "new-cluster", command="teardown", expect=16).stderr
+        )
     finally:
         other.path.unlink()
 
 
 def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: RestoreCli) -> None:
     with interrupted_restore(cli, "hosts"):
-        assert "are your own" in cli.run("--to", "hosts", "--destroy", expect=16).stderr
-        newest = journal.latest_journal("hosts")
-        assert newest is not None
-        history = journal.read_journal(newest)
-        assert history is not None
-        assert not history.finished
+        assert "are your own" in cli.run("--to", "hosts", command="teardown", expect=16).stderr
+        assert not read_history(journal_paths("hosts")[0]).finished
 
 
 @pytest.mark.parametrize(
@@ -282,15 +283,12 @@ def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: Res
         ("--to", "new-cluster", "--namespace", "postgres=data", "--mode", "etcd"),
         ("--to", "new-cluster", "--resume", "--mode", "etcd"),
         ("--to", "new-cluster", "--resume", "--replace"),
-        ("--to", "new-cluster", "--destroy", "--plan"),
-        ("--to", "new-cluster", "--destroy", "--resume"),
         ("--to", "new-cluster", "--only", "server-files"),
         ("--to", "new-cluster", "--only", "databases", "--mode", "manifests"),
         ("--to", "spare", "--mode", "etcd"),
         ("--to", "spare", "--replace"),
         ("--to", "spare", "--old-is-dead"),
         ("--to", "hosts", "--replace"),
-        ("--into", "out", "--mode", "etcd"),
     ],
     ids=" ".join,
 )

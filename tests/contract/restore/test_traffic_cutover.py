@@ -3,41 +3,35 @@
 from __future__ import annotations
 
 import http.server
-import json
 import socket
 import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer
+from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
 from drkit.restore import teardown
-from drkit.restore.context import RestoreContext
+from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
-from drkit.restore.provision import Infrastructure, ProvisionSteps, load_infrastructure
-from drkit.restore.request import RestoreRequest
-from drkit.restore.traffic_cutover import CutoverSteps
-from drkit.sources.k3s.restore.node_replacement import NewNode
-from drkit.sources.k3s.restore.server_access import TargetMachines, server_to_result
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import RestorePlan
+from drkit.steps.restore_journal import read_history
+from drkit.steps.step_results import OldDnsRecord
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
+from tests.support.restore.planning import machine_plan
+from tests.support.restore.step_runner import StepRunner, write_journal
 
 TOKEN = "a-token-for-tests"
 CONFIG = """
@@ -50,28 +44,22 @@ targets:
 """
 
 
-@dataclass
-class Restore:
+class Restore(StepRunner):
     """A restore that is ready for cutover."""
 
-    shared: Infrastructure
-    results: dict[str, dict[str, Any]]
-    attempt: journal.Attempt
-
-    def call(self, action: str) -> StepCall:
-        """Return the call for the step with this action."""
-        step = next(candidate for candidate in self.shared.context.plan.steps if candidate.action == action)
-        return StepCall(step, self.attempt, is_retry=False, results=self.results, task=RecordingReporter())
-
-    def cutover(self) -> CutoverSteps:
-        """Return the cutover actions. Targets are healthy at once or never, so the timeout is short."""
-        return CutoverSteps(self.shared, timeout=0.2)
-
     @property
-    def messages(self) -> list[tuple[str, Any]]:
-        """The messages that the steps have written to the journal."""
-        lines = [json.loads(line) for line in self.attempt.journal.path.read_text().splitlines()]
-        return [(entry["message_type"], entry["value"]) for entry in lines if "message_type" in entry]
+    def shared(self) -> Infrastructure:
+        return self.context.shared(Infrastructure)
+
+    def server(self, name: str) -> ProvisionedServer:
+        return self.context.shared(TargetMachines).created[name].server
+
+    def set_address(self, name: str, address: str) -> None:
+        step = server_step_id(name)
+        self.results[step] = self.results[step].replace(server=replace(self.server(name), address=address))
+
+    def check_fence(self) -> None:
+        Fence.preflight(self.context)
 
 
 @pytest.fixture
@@ -83,6 +71,7 @@ def machines() -> MemoryBackend:
 def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[HetznerStandIn]:
     """Run the stand-in and point the environment at it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("drkit.restore.traffic_cutover._HEALTHY_SECONDS", 0.2)  # healthy at once, or never
     with serve_api(machines, TOKEN) as running:
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
         monkeypatch.setenv("HCLOUD_TOKEN", TOKEN)
@@ -96,51 +85,28 @@ def port() -> Iterator[int]:
         yield int(listener.getsockname()[1])
 
 
-def with_options(infra: Infrastructure, **options: Any) -> Infrastructure:
-    """Return the same restore as if it had been started with these options only."""
-    plan = replace(infra.context.plan, request=RestoreRequest(**options))
-    return replace(infra, context=replace(infra.context, plan=plan))
-
-
 def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
     """Return a restore whose servers are already created."""
     document = create_old_cluster(api)
     (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
     config = load_config(tmp_path / "drkit.yaml")
-    spec = RebuildSpec(
-        target="new",
-        mode=MANIFESTS,
-        provider=HETZNER,
-        servers=(MachineSpec("k3s-mgr", "k3s-mgr"),),
-        agents=(MachineSpec("k3s-w1", "k3s-w1"), MachineSpec("k3s-w2", "k3s-w2")),
-        balancer=True,
-        health=True,
-        dns=("docfast.dev", "shop.example.org", "www.example.org"),
+    case = Restore(
+        machine_plan(config, "new", *old_cluster.NODES, switch_off=True), config=config, restore_id="restore-1"
     )
-    plan = RestorePlan(
-        "new", cluster_plan.build_cluster_steps(spec), (), mode=MANIFESTS, request=RestoreRequest(switch_off=True)
-    )
-    clock = SystemClock()
-    context = RestoreContext(plan, config, {}, {}, {}, clock=clock, reporter=RecordingReporter())
-    restore_journal = journal.create_journal("new", "restore-1", plan.as_json())
-    infrastructure = load_infrastructure(context, TargetMachines(plan, config), restore_journal.restore)
+    shared = case.shared
     # Use this topology as if it came from the backup.
-    shared = Infrastructure(
-        context,
-        infrastructure.machines,
+    case.context.topology = document
+    shared.provider, shared.desired = (
         fast_provider(api),
-        old_cluster.requested_resources(document, restore_id=restore_journal.restore),
-        document,
+        old_cluster.requested_resources(document, restore_id="restore-1"),
     )
     shared.provider.ensure_shared_resources(shared.desired)
-    results = {}
-    for planned in shared.desired.servers:
-        server = shared.provider.ensure_server(shared.desired, planned.name)
-        results[f"server {planned.node_name}"] = server_to_result(
-            server, NewNode(server.name, "server", server.private, server.public)
-        )
-    return Restore(shared, results, journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic()))
+    for machine in old_cluster.NODES:
+        server = shared.ensure_server(machine)
+        node = NewNode(server.name, "server", server.private, server.public)
+        case.results[server_step_id(machine)] = CreatedServer(server=server, node=node)
+    return case
 
 
 def fast_provider(api: HetznerStandIn) -> HetznerProvider:
@@ -153,19 +119,19 @@ def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn
     case = start_restore(api, tmp_path, port, name="elsewhere")
     before = old_cluster.project_state(api)
     with pytest.raises(PreflightFailed, match="elsewhere at 127") as refused:
-        case.shared.fence.run(case.call("fence"))
+        case.run("fence")
     assert "--old-is-dead" in refused.value.hint
     assert old_cluster.project_state(api) == before
     with pytest.raises(PreflightFailed, match="elsewhere at 127"):
-        ProvisionSteps(case.shared).preflight("restore-1")
+        case.preflight()
 
 
 def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     """Otherwise its CronJobs would keep running unnoticed."""
     case = start_restore(api, tmp_path, port)
-    result = case.shared.fence.run(case.call("fence"))
+    result = case.run("fence")
     assert {old_cluster.project_state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
-    assert result["powered_off"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
+    assert list(result.powered_off) == ["k3s-mgr", "k3s-w1", "k3s-w2"]
     assert any(kind == "warning" and "still answers" in value for kind, value in case.messages)
     assert old_cluster.project_state(api)["balancers"]["k3s-lb"][0] == []
 
@@ -176,17 +142,17 @@ def test_live_cluster_is_not_powered_off_without_consent(
 ) -> None:
     """A server counts as live if the provider reports it running, even if it does not respond."""
     case = start_restore(api, tmp_path, port)
-    without_consent = with_options(case.shared)
+    case.with_options()
     if silent:
         monkeypatch.setattr("drkit.restore.old_cluster.probe_endpoints", lambda _: ())
     before = old_cluster.project_state(api)
     for work in (
-        lambda: ProvisionSteps(without_consent).preflight("restore-1"),
-        lambda: without_consent.fence.run(case.call("fence")),
+        case.preflight,
+        lambda: case.run("fence"),
     ):
         with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
             work()
-        assert "--rehearsal" in refused.value.hint
+        assert "drkit rehearse start" in refused.value.hint
         assert "--switch-off" in refused.value.hint
     assert old_cluster.project_state(api) == before
 
@@ -196,16 +162,16 @@ def test_live_cluster_with_a_managed_load_balancer_fails_preflight(
 ) -> None:
     """The new cloud controller would take over the load balancer before the data is restored."""
     case = start_restore(api, tmp_path, port)
-    ProvisionSteps(case.shared).preflight("restore-1")
+    case.preflight()
     hcloud_client = client(api)
     balancer = hcloud_client.load_balancers.get_by_name("k3s-lb")
     assert balancer is not None
     hcloud_client.load_balancers.update(balancer, labels={"hcloud-ccm/service-uid": "0b9d4c1e"})
-    managed = replace(case.shared, desired=old_cluster.requested_resources(old_cluster.topology(api)))
+    case.shared.desired = old_cluster.requested_resources(old_cluster.topology(api))
     with pytest.raises(PreflightFailed, match="k3s-mgr at 127") as refused:
-        ProvisionSteps(managed).preflight("restore-1")
+        case.preflight()
     assert "--old-is-dead" in refused.value.hint
-    ProvisionSteps(with_options(managed, old_is_dead=True)).preflight("restore-1")
+    case.with_options(old_is_dead=True).preflight()
 
 
 def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(
@@ -213,9 +179,9 @@ def test_a_new_machine_with_an_old_address_is_not_the_old_cluster(
 ) -> None:
     """Hetzner reuses freed addresses, so ``--resume`` may find a new server at an old address."""
     case = start_restore(api, tmp_path, port)
-    assert {server.host for server in case.shared.probe_old_cluster({}).responding} == {"127.0.0.1"}
-    case.results["server k3s-w1"]["address"] = "127.0.0.1"
-    assert case.shared.probe_old_cluster(case.results).responding == ()
+    assert {server.host for server in probe_old_cluster(case.context).responding} == {"127.0.0.1"}
+    case.set_address("k3s-w1", "127.0.0.1")
+    assert probe_old_cluster(case.context).responding == ()
 
 
 def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
@@ -223,9 +189,10 @@ def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
 ) -> None:
     """Drkit may have died before the step finished, but the provider knows the server's restore."""
     case = start_restore(api, tmp_path, port)
-    assert case.shared.provider.server_addresses(case.shared.desired) >= case.shared.machines.addresses(case.results)
+    assert case.shared.provider.server_addresses(case.shared.desired) >= case.context.shared(TargetMachines).addresses()
+    case.results.clear()
     monkeypatch.setattr(type(case.shared.provider), "server_addresses", lambda *_: frozenset({"127.0.0.1"}))
-    assert case.shared.probe_old_cluster({}).responding == ()
+    assert probe_old_cluster(case.context).responding == ()
 
 
 def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
@@ -247,20 +214,24 @@ def test_recreated_network_warns_about_the_cloud_controller_secret(
 ) -> None:
     """The Secret still names the lost network. Clusters without a cloud controller get no warning."""
     case = start_restore(api, tmp_path, port)
-    with_controller = replace(case.shared, topology={"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]})
-    ProvisionSteps(with_controller).network(case.call("network"))
+    without_controller = case.context.topology
+    with_controller = {"nodes": [{"name": "k3s-w1", "provider_id": "hcloud://7"}]}
+    case.context.topology = with_controller
+    case.run("network")
     old_cluster.delete_resources(api, "servers", "load_balancers", "networks")
-    ProvisionSteps(case.shared).network(case.call("network"))
+    case.context.topology = without_controller
+    case.run("network")
     assert not [value for _, value in case.messages if "kube-system/hcloud" in value]
-    ProvisionSteps(with_controller).network(case.call("network"))
+    case.context.topology = with_controller
+    case.run("network")
     assert [kind for kind, value in case.messages if "kube-system/hcloud" in value] == ["warning"]
 
 
 def test_old_is_dead_skips_fencing(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     case = start_restore(api, tmp_path, port, name="elsewhere")
-    shared = with_options(case.shared, old_is_dead=True)
+    case.with_options(old_is_dead=True)
     before = old_cluster.project_state(api)
-    assert shared.fence.run(case.call("fence")) == {"old_is_dead": True}
+    assert case.run("fence") == FencedCluster(skipped=True)
     assert old_cluster.project_state(api) == before
 
 
@@ -271,14 +242,15 @@ def test_the_load_balancer_waits_for_health(
     case = start_restore(api, tmp_path, port)
     machines.healthy = False
     with pytest.raises(RestoreFailed, match=r"no healthy target .*k3s-w1-r\w+ port 80 unhealthy"):
-        case.cutover().balancer(case.call("balancer"))
+        case.run("balancer")
     machines.healthy = True
-    second = case.results["server k3s-w2"]["provider_name"]
+    second = case.server("k3s-w2").name
     server = client(api).servers.get_by_name(second)
     assert server is not None
     machines.running.discard(server.id)
-    result = case.cutover().balancer(case.call("balancer"))
-    assert result["outcome"] == "adopted"
+    result = case.run("balancer")
+    assert result.addresses
+    assert not result.is_new_entry
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
 
 
@@ -286,9 +258,11 @@ def test_floating_ip_is_moved_without_a_load_balancer(api: HetznerStandIn, tmp_p
     case = start_restore(api, tmp_path, port)
     hcloud_client = client(api)
     hcloud_client.floating_ips.create("ipv4", name="entry", server=hcloud_client.servers.get_by_name("k3s-w1"))
-    server_name = case.results["server k3s-w1"]["provider_name"]
-    desired = replace(case.shared.desired, balancer=None, floating_ips=(DesiredFloatingIp("entry", server_name),))
-    assert CutoverSteps(replace(case.shared, desired=desired)).balancer(case.call("balancer")) == {}
+    server_name = case.server("k3s-w1").name
+    case.shared.desired = replace(
+        case.shared.desired, balancer=None, floating_ips=(DesiredFloatingIp("entry", server_name),)
+    )
+    assert case.run("balancer") == MovedTraffic()
     entry = hcloud_client.floating_ips.get_by_name("entry")
     assert entry is not None
     assert entry.server is not None
@@ -303,18 +277,18 @@ def test_dns_records_are_journaled_before_they_are_changed(
     monkeypatch.chdir(tmp_path)
     case = start_restore(api, tmp_path, port)
     old = old_cluster.project_state(api)["records"]["@.docfast.dev A"]
-    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
-    first = case.cutover().dns(case.call("dns"))
-    assert first["records"] == {
+    case.results["balancer"] = MovedTraffic(addresses=("203.0.113.9",))
+    first = case.run("dns")
+    assert first.records == {
         "docfast.dev A": "changed",
         "shop.example.org A": "by hand",
         "www.example.org A": "by command",
     }
-    assert case.messages[0] == ("old-record", {"name": "docfast.dev", "type": "A", "values": old})
+    assert case.messages[0] == ("old-record", OldDnsRecord("docfast.dev", "A", tuple(old)))
     assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.messages
     assert (tmp_path / "calls").read_text() == "www.example.org A 203.0.113.9\n"
     assert old_cluster.project_state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
-    assert case.cutover().dns(case.call("dns")) == first
+    assert case.run("dns") == first
 
 
 def test_aaaa_record_that_still_points_to_the_old_cluster_is_reported(
@@ -323,24 +297,20 @@ def test_aaaa_record_that_still_points_to_the_old_cluster_is_reported(
     monkeypatch.chdir(tmp_path)
     case = start_restore(api, tmp_path, port)
     case.shared.provider.set_dns_record("earlier", DnsRecordSet("docfast.dev", "AAAA", ("2001:db8::1",)))
-    case.results["balancer"] = {"addresses": ["203.0.113.9"]}
-    case.cutover().dns(case.call("dns"))
+    case.results["balancer"] = MovedTraffic(addresses=("203.0.113.9",))
+    case.run("dns")
     warnings = [value for kind, value in case.messages if kind == "warning"]
     assert [warning.partition(":")[0] for warning in warnings] == ["docfast.dev AAAA still points to 2001"]
 
 
 def test_destroy_is_idempotent_and_finishes_the_journal(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     case = start_restore(api, tmp_path, port)
-    restore_journal = case.attempt.journal
-    config = case.shared.context.config
-    names = {
-        resource.name for resource in teardown.destroy_restore(config, restore_journal, "new", RecordingReporter())
-    }
-    assert {result["provider_name"] for result in case.results.values()} <= names
-    assert teardown.destroy_restore(config, restore_journal, "new", RecordingReporter()) == ()
-    history = journal.read_journal(restore_journal)
-    assert history is not None
-    assert history.finished
+    journal = write_journal(case.context.plan, restore_id="restore-1")
+    arguments = case.context.config, case.shared.provider, "restore-1"
+    names = {resource.name for resource in teardown.destroy_restore(*arguments)}
+    assert {case.server(name).name for name in old_cluster.NODES} <= names
+    assert teardown.destroy_restore(*arguments) == ()
+    assert read_history(journal.path).finished
 
 
 @contextmanager

@@ -5,8 +5,8 @@ from __future__ import annotations
 import io
 import json
 import shutil
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,51 +20,39 @@ from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state
-from drkit.common.clock import SystemClock
+from drkit.common.config.sections import Target
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
-from drkit.common.progress import PlainReporter
-from drkit.restore.attempt import VaultFallback, execute_plan
-from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
-from drkit.restore.plan.planner import RestorePlanner
-from drkit.restore.report_output import save_report
+from drkit.common.values import Ref
+from drkit.providers.provider import ProvisionedServer
+from drkit.restore.planner import planned_sources
 from drkit.restore.restore_report import RestoreReport
-from drkit.restore.workload_data import VolumeSteps
 from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.sources.k3s.restore.node_steps import NodeSetups
+from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.restore_datastore import DatastoreArchive, _upload
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
-from drkit.sources.objects.restore.object_steps import BackedUpObjects
+from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.postgres.stored_dump import read_globals
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.restore_journal import RestoreHistory
-from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
+from drkit.sources.volumes.volume_steps import LoadVolume, VerifyVolume
+from drkit.steps.step import RestoreContext, StepCall
+from drkit.target.admin_api import AdminApi
+from drkit.target.machines import CreatedServer, NewNode
 from drkit.vault.points.descriptor import PARTIAL
-from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
-from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
+from tests.contract.restore.test_volume_round_trip import NODES, Cluster
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
+from tests.support.restore.step_runner import MACHINE, FakeStep, make_backups, make_plan, run_plan
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
-_VOLUME_DETAILS = VolumeDetails(claim="docfast/uploads", source=VOLUME, node="old-w1")
-STEPS = (
-    Step("files", FILES, "", (), NodeDetails(name="w1", role="agent", node="k3s-w1", source=SERVER_FILES)),
-    Step("datastore", DATASTORE, "", (), StepDetails(source="datastore")),
-    Step("load-volume", LOAD_VOLUME, "", (), _VOLUME_DETAILS),
-    Step("roles", "roles", "", ("files", "datastore", "load-volume")),
-    Step("verify", VERIFY_VOLUME, "", ("roles",), _VOLUME_DETAILS),
-)
-PLAN = RestorePlan("spare", STEPS, ())
 
 
 class FailingVault(MemoryVault):
@@ -128,47 +116,50 @@ class TwoVaultSite:
         """Execute or resume the plan; with ``stop``, fail between filling the volume and verifying it."""
         config, points = self.vaults.config, self.vaults.points()
         points = points.from_vault(from_vault) if from_vault else points
-        planner = RestorePlanner(config, self.vaults, load_verifier(config), points, SystemClock().now())
+        config = config.model_copy(update={"targets": {"new": Target()}})
+        backups = make_backups(config, vaults=self.vaults, verifier=load_verifier(config), catalog=points)
         chosen = select_newest(points.points).chosen
-        copies = planner.load_details(chosen)
-        work = VaultFallback(Readers(self, copies, stop=stop), copies, planner.all_copies(chosen), PlainReporter())
-        return execute_plan(PLAN, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
+        backups.topology(backups.copies(chosen))
+        plan = make_plan(*STEPS).replace(
+            sources=planned_sources(chosen), machines=(MACHINE,), warnings=tuple(backups.warnings)
+        )
+
+        def upload(call: StepCall) -> None:
+            _upload(NODE, str(self.directory / "state.db"), DatastoreArchive(call.vault, call.source))
+
+        def read_roles(call: StepCall) -> None:
+            if stop:
+                raise RestoreFailed("stopped")
+            assert read_globals(call.vault, call.source).startswith("globals/shop")
+
+        FakeStep.work = {"datastore": upload, "roles": read_roles}
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(AdminApi, "api", lambda *_: connect(self.cluster.api.access))
+            return run_plan(plan, backups)
 
 
-@dataclass
-class Readers:
-    """The parts of a cluster's restore that read archives, without the parts that need k3s."""
+class ReadNodeFiles(WriteNodeFiles):
+    """Reads the small archives in its preflight, as a rebuild does, and provides this machine as the node."""
 
-    site: TwoVaultSite
-    sources: SourceCopies
-    stop: bool
+    action = "server"
 
-    @contextmanager
-    def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:  # noqa: ARG002 - protocol
-        """Read the small archives, and yield the actions that read the others."""
-        vaults, machines = self.site.vaults, cast("Any", Machines(NODE))
-        context: Any = SimpleNamespace(vaults=vaults, sources=self.sources)
-        new: Any = SimpleNamespace(api=lambda _: connect(self.site.cluster.api.access))
-        with ExitStack() as stack:
-            assert NodeSetups(PLAN, vaults, self.sources, machines).old_nodes()["w1"].files
-            assert BackedUpObjects(vaults, self.sources, PLAN.request, stack).load().entries
-            actions = {
-                FILES: StepAction(lambda _: None),
-                DATASTORE: StepAction(self._datastore),
-                "roles": StepAction(self._roles),
-            }
-            yield actions | VolumeSteps(context, machines, new).actions()
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        assert context.shared(NodeSetups).old_nodes()[MACHINE.name].files
+        assert context.shared(BackedUpObjects).load().entries
 
-    def _datastore(self, _: StepCall) -> None:
-        source = self.sources["datastore"]
-        archive = DatastoreArchive(self.site.vaults[source.vault], source)
-        _upload(NODE, str(self.site.directory / "state.db"), archive)
+    def run(self, _: StepCall) -> Any:
+        server = ProvisionedServer(NODE.name, MACHINE.name, "127.0.0.1")
+        return CreatedServer(server=server, node=NewNode(NODE.name, "agent", ()))
 
-    def _roles(self, _: StepCall) -> None:
-        if self.stop:
-            raise RestoreFailed("stopped")
-        source = self.sources["globals/shop"]
-        assert read_globals(self.site.vaults[source.vault], source).startswith("globals/shop")
+
+STEPS = (
+    ReadNodeFiles(machine=MACHINE, source=SERVER_FILES),
+    FakeStep(name="datastore", source="datastore"),
+    LoadVolume(claim=Ref("docfast", "uploads"), source=VOLUME, needs=("server s1",)),
+    FakeStep(name="roles", source="globals/shop", needs=("datastore", "load-volume docfast/uploads")),
+    VerifyVolume(claim=Ref("docfast", "uploads"), source=VOLUME, needs=("roles",)),
+)
 
 
 @pytest.fixture
@@ -218,14 +209,14 @@ def test_resume_verifies_against_the_copy_that_was_loaded(damaged_site: TwoVault
     with pytest.raises(RestoreFailed, match="stopped"):
         damaged_site.restore(stop=True)
     damaged_site.first.error = None
-    assert damaged_site.restore(from_vault=from_vault).as_json()["verified"] is True
+    assert damaged_site.restore(from_vault=from_vault).verified is True
 
 
 def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaultSite) -> None:
     """All sources are written, and nothing is left of the failed attempts."""
     shutil.rmtree(state.cache_dir())
     damaged_site.first.fail_descriptors = True
-    written = damaged_site.run("restore", "--into", str(damaged_site.directory / "out"))
+    written = damaged_site.run("extract", "--into", str(damaged_site.directory / "out"))
     descriptor = f"the descriptor of {damaged_site.vaults.points().points[0].id}"
     assert set(fallback_sources(written["warnings"])) == {*SOURCES, descriptor}
     assert sorted(map(str, (damaged_site.directory / "out").iterdir())) == sorted(written["files"])
@@ -234,7 +225,7 @@ def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaul
 def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> None:
     """The error is transient if one of its causes is."""
     damaged_site.first.error, damaged_site.second.error = VaultConnectionLost, VerificationFailed
-    error = damaged_site.run("restore", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
+    error = damaged_site.run("extract", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
     assert (error["message"], error["transient"]) == ("vault cluster failed\nvault offsite failed", True)
     assert not list((damaged_site.directory / "out").iterdir())
 
@@ -260,7 +251,7 @@ def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, option
 def test_from_vault_reports_sources_that_it_does_not_hold(empty_site: TwoVaultSite) -> None:
     """They are restored from their own vault, not left out."""
     empty_site.backup(Source("globals/shop", vaults=("cluster",), kind="globals"))
-    written = empty_site.run("restore", "--into", str(empty_site.directory / "out"), "--from-vault", "offsite")
+    written = empty_site.run("extract", "--into", str(empty_site.directory / "out"), "--from-vault", "offsite")
     assert written["warnings"] == ["not backed up to vault offsite, so read from other vaults: globals/shop"]
 
 

@@ -11,9 +11,8 @@ import socket
 import tarfile
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -23,18 +22,17 @@ from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
-from drkit.restore import workload_data
-from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
-from drkit.sources.volumes import volume_archive
+from drkit.common.values import Ref
+from drkit.sources.volumes import volume_archive, volume_steps
 from drkit.sources.volumes.volume_source import ClaimSource
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
+from drkit.sources.volumes.volume_steps import LoadVolume, VerifyVolume
+from drkit.target.machines import NewNode
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
-from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
+from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.vault.verify_source import ContentReport, verify_source
 
@@ -102,7 +100,7 @@ class Cluster:
 
     def _provision(self) -> None:
         (claim,) = self.api.objects[CLAIMS.path]
-        selected_node = (claim["metadata"].get("annotations") or {}).get(workload_data.SELECTED_NODE)
+        selected_node = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
         if selected_node == "k3s-w1" and "volumeName" not in claim["spec"]:
             self.claim = claim
             self.bind()
@@ -118,52 +116,25 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield Cluster(api, tmp_path)
 
 
-@dataclass
-class Machines:
-    """A single machine that replaces the old node."""
-
-    replacement: Node
-
-    @property
-    def planned(self) -> dict[str, NodeDetails]:
-        return {"w1": NodeDetails(name="w1", role="agent", node="old-w1")}
-
-    def machine(self, _: str, __: StepCall) -> Any:
-        return self.replacement
-
-    def node(self, _: str, __: StepCall) -> Node:
-        return self.replacement
-
-
-class Restore:
-    """The steps of one volume, as the engine calls them."""
+class Restore(StepRunner):
+    """The steps of one volume, on a single machine that replaces the old node."""
 
     def __init__(
         self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry, *, survived: bool = False
     ) -> None:
-        context = type(
-            "Means",
-            (),
-            {"vaults": {"cluster": vault}, "sources": {entry.name: entry}, "plan": RestorePlan("new", (), ())},
+        claim = Ref(*NAME)
+        plan = make_plan(
+            LoadVolume(claim=claim, source=entry.name, survived=survived), VerifyVolume(claim=claim, source=entry.name)
         )
-        new = type("New", (), {"api": lambda *_: connect(cluster.api.access)})
-        loader = workload_data.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
-        self._actions = loader.actions()
-        attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"}), "write": dict})
-        details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1", survived=survived)
-        step = Step("load-volume docfast/uploads", LOAD_VOLUME, "", (), details)
-        self._call = StepCall(step, cast("Any", attempt), is_retry=False, results={}, task=RecordingReporter())
-
-        self.unrestored = self._call.unrestored
+        entry = entry.replace(details={**entry.details, "node": MACHINE.old_node})
+        super().__init__(plan, [entry], {"cluster": vault}, api=connect(cluster.api.access), restore_id="restore-1")
+        self.add_machine(MACHINE, NewNode(node.name, "agent", ()), node)
 
     def load(self, *, resumed: bool = False) -> Any:
-        """Load the volume; ``again`` marks the step as started by an earlier attempt."""
-        self._call.is_retry = resumed
-        return self._actions[LOAD_VOLUME].run(self._call)
+        return self.run("load-volume", is_retry=resumed)
 
     def verify(self) -> Any:
-        """Compare the volume with its backup."""
-        return self._actions[VERIFY_VOLUME].run(self._call)
+        return self.run("verify-volume")
 
 
 def create_unusual_files(directory: Path) -> None:
@@ -214,7 +185,7 @@ def test_volume_is_restored_with_links_holes_and_metadata(cluster: Cluster, node
     cluster.claim["spec"] = {}
     restore = Restore(cluster, node, vault, entry)
     restore.load()
-    assert restore.verify()["files"] == 6
+    assert restore.verify().files == 6
     assert sorted(tmp_path.iterdir()) == sorted([old, cluster.path])
     new = cluster.path
     assert (new / "plain").stat().st_ino == (new / "one more name").stat().st_ino
@@ -253,7 +224,7 @@ def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, lo
         with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
             restore.load()
     assert (cluster.path / "mine").read_text() == "existing data"
-    cluster.claim["metadata"]["annotations"] = {workload_data.LOADING_ANNOTATION: "restore-1"}
+    cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING_ANNOTATION: "restore-1"}
     (cluster.path / "half").write_text("of a killed attempt")
     restore.load()
     assert [path.name for path in cluster.path.iterdir()] == ["mine"]
@@ -400,7 +371,7 @@ def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
                 file.write(b"\1")
         os.utime(directory / "file", (1, 1))
         os.utime(directory, (1, 1))
-        results.append(workload_data.list_volume(LocalNode("here"), str(directory)))
+        results.append(volume_steps.list_volume(LocalNode("here"), str(directory)))
     assert volume_archive.diff_listings(results[0], results[1]) == []
     assert results[0].digest == results[1].digest
     assert volume_archive.diff_listings(results[0], results[2]) == ["file differs"]

@@ -29,7 +29,6 @@ from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.restore import cluster_api, install_k3s
 from drkit.sources.k3s.restore.node_replacement import (
     SKIP_FILE_CONTENT,
-    NewNode,
     RebuildSettings,
     find_cluster_token,
     find_old_node,
@@ -46,6 +45,8 @@ from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_con
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.source import Source
+from drkit.target.admin_api import read_admin_access
+from drkit.target.machines import NewNode
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.k3s.nodes import Node
 from tests.support.streams import read
@@ -97,9 +98,7 @@ def back_up(
     entries: dict[str, Any] = {}
     hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
     try:
-        access = install_k3s.read_admin_access(
-            hosts[0], "/etc/rancher/k3s/k3s.yaml", f"https://{servers[0].address}:6443"
-        )
+        access = read_admin_access(hosts[0], "/etc/rancher/k3s/k3s.yaml", f"https://{servers[0].address}:6443")
         sources: list[Source] = [
             *(ServerFilesSource(cast("Host", host)) for host in hosts),
             TopologySource(cast("KubeClient", connect(access)), hosts, None),
@@ -225,9 +224,7 @@ class SteppedRestore:
     def access(self, host: Host) -> Any:
         """Connect to the API of the restored cluster."""
         server_files = self.files[self.first.name]
-        return connect(
-            install_k3s.read_admin_access(host, server_files.kubeconfig, f"https://{self.first.internal[0]}:6443")
-        )
+        return connect(read_admin_access(host, server_files.kubeconfig, f"https://{self.first.internal[0]}:6443"))
 
     def load(self, host: Host) -> None:
         """Restore the datastore."""

@@ -8,23 +8,19 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
-from drkit.restore.plan.cluster_plan import LOAD_DUMP
-from drkit.restore.plan.rebuild_spec import PARTIAL
-from drkit.restore.request import RestoreRequest
-from drkit.restore.workload_data import CommandSteps
+from drkit.common.values import Ref
 from drkit.sources.commands.command_source import CommandSource
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
+from drkit.sources.commands.dump_step import LoadDump, LoadedDump
+from drkit.steps.plan_contents import PlannedSource
 from drkit.vault.points.descriptor import SourceEntry
-from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution
+from tests.support.restore.step_runner import PARTIAL, StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.vault.verify_source import verify_source
 from tests.support.waiting import until
@@ -96,21 +92,26 @@ class CommandPod:
         assert not report.problems
         return entry
 
-    def restore(self, entry: SourceEntry, mode: str = PARTIAL, *, is_retry: bool = False, **options: Any) -> list[str]:
+    def restore(
+        self,
+        entry: SourceEntry,
+        mode: str = PARTIAL,
+        *,
+        is_retry: bool = False,
+        losses: tuple[str, ...] = (),
+        **options: Any,
+    ) -> list[str]:
         """Run the restore step, and return the reasons why it was partial."""
-        step = Step(LOAD_DUMP, LOAD_DUMP, "", (), DumpDetails(workload="shop/db", source=entry.name))
+        step = LoadDump(workload=Ref("shop", "db"), source=entry.name)
         sources = (PlannedSource(entry.name, "point", 0, 0),)
-        context: Any = SimpleNamespace(
-            plan=RestorePlan("new", (step,), sources, mode=mode, request=RestoreRequest(**options)),
-            config=SimpleNamespace(command_sources=[]),
-            vaults={"cluster": self.vault},
-            sources={entry.name: entry},
-        )
-        attempt: Any = SimpleNamespace(write=lambda **record: self.warnings.append(str(record)))
-        call = StepCall(step, attempt, is_retry=is_retry, results=self.earlier_results, task=RecordingReporter())
-        steps = CommandSteps(context, cast("Any", SimpleNamespace(api=lambda _: self)))
-        self.result: Any = steps.actions()[LOAD_DUMP].run(call)
-        return [reason for _, reason, _ in call.unrestored]
+        plan = make_plan(step, mode=mode, **options).replace(sources=sources, losses=losses)
+        if is_retry:
+            plan = plan.replace(request=plan.request.resumed_with(plan.request))
+        runner = StepRunner(plan, [entry], {"cluster": self.vault}, api=self)
+        runner.results.update(self.earlier_results)
+        self.result: LoadedDump = runner.run(step, is_retry=is_retry)
+        self.warnings += runner.texts("warning")
+        return [reason for _, reason, _ in runner.unrestored]
 
 
 @contextmanager

@@ -20,8 +20,8 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import DrkitError
-from drkit.restore.workload_data import SELECTED_NODE
 from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes.volume_steps import SELECTED_NODE
 from drkit_lab.hetzner_api.project_state import SimulatedProject
 from drkit_lab.k3s.standin.agent import PAUSE_IMAGE
 from drkit_lab.topology import docker_name

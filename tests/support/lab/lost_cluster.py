@@ -94,13 +94,13 @@ class LostCluster:
                     container, "iptables", "-w", "-t", "raw", "-D", chain, direction, "eth0", "-j", "DROP"
                 )
 
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
+    def start(self, *arguments: str, command: str = "restore") -> subprocess.Popen[str]:
         """Start ``drkit restore`` to the spare machines."""
-        return self.site.start("restore", "--to", "spare", *arguments)
+        return self.site.start(*command.split(), "--to", "spare", *arguments)
 
-    def restore(self, *arguments: str) -> dict[str, Any]:
+    def restore(self, *arguments: str, command: str = "restore") -> dict[str, Any]:
         """Run a restore that must succeed and return its report."""
-        result = wait_for_command(self.start("--json", *arguments))
+        result = wait_for_command(self.start("--json", *arguments, command=command))
         assert result.status == 0, f"{arguments}: {result.status}\n{result.out}\n{result.err}"
         report: dict[str, Any] = result.json()
         return report
@@ -112,8 +112,8 @@ class LostCluster:
         """Return whether the unfinished restore has started ``step``."""
         journals = sorted((self.site.path / "state/drkit/restores/spare").glob("*.jsonl"))
         lines = journals[-1].read_text(errors="replace").splitlines() if journals else []
-        finished = any('{"status": "finished"' in line for line in lines)
-        return not finished and any(f'"step": "{step}", "status": "started"' in line for line in lines)
+        finished = any('"status":"finished"' in line for line in lines)
+        return not finished and any(f'"step":"{step}","status":"started"' in line for line in lines)
 
     def is_loading(self) -> bool:
         """Return whether rows are being copied into a database, polling for a few seconds."""

@@ -105,10 +105,11 @@ class RunbookLab:
     def blocks(self, page: str) -> list[Block]:
         """Return the command blocks of a runbook with their placeholders filled in."""
         # There is no terminal for the confirmation prompt.
-        confirmed = f"--destroy --confirm {self.lab['name']}"
+        confirmed = f"drkit teardown --confirm {self.lab['name']}"
         return [
             replace(
-                block, text=block.text.replace(TIME_PLACEHOLDER, self.last_good_time).replace("--destroy", confirmed)
+                block,
+                text=block.text.replace(TIME_PLACEHOLDER, self.last_good_time).replace("drkit teardown", confirmed),
             )
             for block in _PAGES[page].blocks
         ]
@@ -141,7 +142,7 @@ class RunbookLab:
         appended = "".join(
             path.read_text(errors="replace")[offsets.get(path, 0) :] for path in self._journal_sizes(target)
         )
-        return f'"step": "{step}", "status": "started"' in appended
+        return f'"step":"{step}","status":"started"' in appended
 
     def write_documents(self, count: int) -> None:
         address = self.lab["load_balancer"]["address"]

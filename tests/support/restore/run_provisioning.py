@@ -9,30 +9,22 @@ Each server serves a static page instead of running k3s.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 
-from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
-from drkit.common.progress import PlainReporter
 from drkit.restore import provision
-from drkit.restore.attempt import execute_plan
-from drkit.restore.cluster_restore import ClusterRestore
-from drkit.restore.context import RestoreContext
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
-from drkit.restore.report_output import save_report
-from drkit.sources.k3s.restore.server_access import TargetMachines
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan
+from drkit.restore.fencing import Fence
+from drkit.restore.traffic_cutover import CheckHealth, MoveBalancer, UpdateDns
+from drkit.sources.k3s.restore.node_setups import MachineStep
+from drkit.sources.k3s.restore.node_steps import MarkMachine
+from drkit.steps.step import RestorePlan, StepCall, StepCategory
 from tests.support.lab.node_access import shell
+from tests.support.restore.planning import machine_plan
+from tests.support.restore.step_runner import make_backups, run_plan
 
 TARGET = "new-cluster"
-PROVIDER_ACTIONS = ("network", "server", "mark", "fence", "balancer", "health", "dns")
 PAGE = "here it is"
 _SERVE = """
 mkdir -p /srv/page && echo "$1" >/srv/page/health
@@ -43,55 +35,25 @@ done
 """
 
 
-class ProvisioningWork:
-    """The actions of a cluster restore, plus one that serves the page."""
+class ServePage(MachineStep):
+    """Takes the place of k3s."""
 
-    def __init__(self, context: RestoreContext) -> None:
-        self._context, self._restore = context, ClusterRestore(context)
+    action = "serve"
+    title = "serve a static page"
 
-    @contextmanager
-    def prepare(self, restore_id: str, history: journal.RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
-        context = self._context
-        with (
-            self._restore.prepare(restore_id, history) as actions,
-            TargetMachines(context.plan, context.config) as machines,
-        ):
-
-            def serve(call: StepCall) -> None:
-                shell(machines.node(call.step.details_as(NodeDetails).name, call), _SERVE, PAGE)
-
-            yield {**actions, "serve": StepAction(serve)}
+    def run(self, call: StepCall) -> None:
+        shell(self.node(call), _SERVE, PAGE)
 
 
 def build_plan(config: Config) -> RestorePlan:
     """Return a plan with only the provider steps and the steps that serve the page."""
-    target = config.targets[TARGET]
-    spec = RebuildSpec(
-        target=TARGET,
-        mode=MANIFESTS,
-        provider=HETZNER,
-        servers=(MachineSpec("server-1", "server-1"),),
-        agents=(MachineSpec("agent-1", "agent-1"),),
-        balancer=True,
-        health=True,
-        dns=tuple(str(name) for name in target.dns),
-    )
-    steps = [step for step in cluster_plan.build_cluster_steps(spec) if step.action in PROVIDER_ACTIONS]
-    marks = [step for step in steps if step.action == cluster_plan.MARK_MACHINE]
-    serve_steps = [
-        Step(f"serve {mark.details_as(NodeDetails).name}", "serve", "", (mark.id,), mark.details) for mark in marks
-    ]
-    position = steps.index(marks[-1]) + 1
-    steps[position:position] = serve_steps
-    last: tuple[str, ...] = tuple(step.id for step in serve_steps)
-    chained = []
-    for step in steps:
-        if step.action in {"fence", "balancer", "health", "dns"}:
-            chained.append(replace(step, needs=last))
-            last = (step.id,)
-        else:
-            chained.append(step)
-    return RestorePlan(TARGET, tuple(chained), (), mode=MANIFESTS)
+    plan = machine_plan(config, TARGET, "server-1", "agent-1")
+    steps = [step for step in plan.steps if step.category is StepCategory.MACHINES]
+    served = [ServePage(machine=mark.machine, needs=(mark.id,)) for mark in plan.steps_of(MarkMachine)]
+    steps += [*served, Fence(needs=tuple(step.id for step in served))]
+    for step in (MoveBalancer(), CheckHealth(through_balancer=True), *plan.steps_of(UpdateDns)):
+        steps.append(step.replace(needs=(steps[-1].id,)))
+    return plan.replace(steps=tuple(steps), warnings=())
 
 
 def main() -> None:
@@ -99,13 +61,9 @@ def main() -> None:
     config = load_config(Path(sys.argv[1]))
     if len(sys.argv) > 2:
         provision.BOOT_SECONDS = float(sys.argv[2])
-    newest = journal.latest_journal(TARGET)
-    history = None if newest is None else journal.read_journal(newest)
-    restore_plan = build_plan(config) if history is None else parse_plan(history.plan)
-    reporter = PlainReporter()
-    context = RestoreContext(restore_plan, config, {}, {}, {}, clock=SystemClock(), reporter=reporter)
-    execute_plan(restore_plan, ProvisioningWork(context), newest, SystemClock(), reporter, save_report)
+    run_plan(build_plan(config), make_backups(config))
 
 
 if __name__ == "__main__":
-    main()
+    # The journal names the class of each step, so other processes must be able to import it.
+    import_module("tests.support.restore.run_provisioning").main()

@@ -8,20 +8,19 @@ from typing import Any
 
 from drkit.common.config.model import Config
 from drkit.providers.provider import DesiredResources, DesiredServer, ProvisionedServer
-from drkit.restore import fencing
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, SERVER, BackupContents
-from drkit.restore.plan.resolve_spec import resolve_rebuild
-from drkit.restore.provision import build_new_node, resources_for_plan
-from drkit.restore.request import RestoreRequest
+from drkit.restore.provision import build_new_node
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.sources.k3s.restore.node_replacement import RebuildSettings
-from drkit.sources.k3s.restore.node_steps import find_predecessor, pair_nodes
+from drkit.sources.k3s.restore.node_setups import WriteNodeFiles, find_predecessor, pair_nodes
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
-from drkit.sources.k3s.restore.server_access import node_from_results, planned_nodes, server_to_result
-from drkit.steps.step_graph import RestorePlan
+from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.steps.step import RestorePlan
+from drkit.target.infrastructure import resources_for_plan
+from drkit.target.machines import CreatedServer, TargetMachines, server_step_id
 from tests.support.builders import source
+from tests.support.restore.planning import BackupContents, plan_restore
+from tests.support.restore.step_runner import ETCD, MANIFESTS, StepRunner
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
 REGISTRIES = "/etc/rancher/k3s/registries.yaml"
@@ -123,18 +122,12 @@ class Restored:
     @property
     def steps(self) -> list[str]:
         """The step ids, excluding steps that are the same for every cluster layout."""
-        same = {
-            cluster_plan.MARK_MACHINE,
-            cluster_plan.K3S,
-            fencing.FENCE,
-            cluster_plan.RESUME_WORKLOADS,
-            cluster_plan.OBJECTS,
-        }
+        same = {"mark", "k3s", "fence", "resume-workloads", "objects"}
         return [step.id for step in self.plan.steps if step.action not in same]
 
     def k3s_config(self, node: str) -> K3sConfigEditor:
         """Return the effective k3s configuration of a new machine."""
-        return K3sConfigEditor(self.rewritten[node].files, "k3s" if self.roles[node] == SERVER else "k3s-agent")
+        return K3sConfigEditor(self.rewritten[node].files, "k3s" if self.roles[node] == "server" else "k3s-agent")
 
     def text(self, node: str, path: str) -> str:
         """Return the contents of a file on a new machine."""
@@ -151,23 +144,19 @@ def simulate_restore(
     """Simulate a restore to a target that configures only the provider."""
     plan, target = _plan_restore(nodes, document, datastore, mode)
     desired = resources_for_plan(plan, target, document, "restore-1", [_KEY])
-    steps = planned_nodes(plan)
-    results = {
-        f"{cluster_plan.PROVISION} {server.node_name}": _server_step_result(
+    steps, runner = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}, StepRunner(plan)
+    for number, server in enumerate(desired.servers, 11):
+        runner.results[server_step_id(server.node_name)] = _server_step_result(
             server, number, network=desired.network is not None
         )
-        for number, server in enumerate(desired.servers, 11)
-    }
-    machines = {name: node_from_results(steps, name, results) for name in steps}
+    target_machines = runner.context.shared(TargetMachines)
+    machines = {name: target_machines.machine(name) for name in steps}
     archives = {f"server-files/{node.name}": node.archived_files for node in nodes}
-    old_nodes = {
-        name: find_predecessor(step, document, archives)
-        for name, step in planned_nodes(plan, cluster_plan.FILES).items()
-    }
+    old_nodes = {name: find_predecessor(step, document, archives[step.source]) for name, step in steps.items()}
     fresh = mode == MANIFESTS
     etcd = datastore == "embedded-etcd"
     rebuild = RebuildSettings(
-        pair_nodes(planned_nodes(plan, cluster_plan.FILES), old_nodes, machines),
+        pair_nodes(target_machines.planned, old_nodes, machines),
         etcd=etcd,
         token=_FRESH if fresh else TOKEN,
         fresh=fresh,
@@ -195,13 +184,12 @@ def _plan_restore(
     sealed = BackupContents(
         {entry.name: entry for entry in sources}, {entry.name: _POINT for entry in sources}, document
     )
-    derived = resolve_rebuild("new-cluster", config, sealed, RestoreRequest(mode=mode), frozenset(sealed.sources))
-    assert not derived.warnings
-    plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), (), mode=derived.spec.mode)
+    plan = plan_restore(config, sealed, RestoreRequest(target="new-cluster", mode=RestoreMode(mode)))
+    assert not plan.warnings
     return plan, config.targets["new-cluster"]
 
 
-def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -> dict[str, Any]:
+def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -> CreatedServer:
     """Return the result of the step ``server NAME`` after the provider has created the server."""
     public = f"198.51.100.{number}" if desired.public_ipv4 else ""
     private = f"10.0.0.{number}" if network else ""
@@ -210,4 +198,4 @@ def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -
     )
     machine = build_new_node(server, "server" if desired.role == "server" else "agent", _host(public, private))
     assert machine is not None
-    return server_to_result(server, machine)
+    return CreatedServer(server=server, node=machine)

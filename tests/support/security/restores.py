@@ -7,13 +7,11 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from drkit.restore.provision import Infrastructure
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.hetzner_api.project_state import ReservedAddresses
 from tests.contract.restore.test_traffic_cutover import TOKEN
@@ -64,11 +62,3 @@ def website(status: int = 200, address: str = "127.0.0.1") -> Iterator[str]:
             yield f"http://{address}:{server.server_address[1]}/health"
         finally:
             server.shutdown()
-
-
-def reconfigured(infrastructure: Infrastructure, **keys: Any) -> Infrastructure:
-    """Return the restore's state with top-level configuration keys replaced."""
-    return replace(
-        infrastructure,
-        context=replace(infrastructure.context, config=infrastructure.context.config.model_copy(update=keys)),
-    )

@@ -57,15 +57,17 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("backup", "nonsense"),
         ("points", "show", "a", "b", "c"),
         ("restore",),
-        ("restore", "--to", "a", "--into", "b"),
+        ("extract", "--to", "a", "--into", "b"),
         ("restore", "--to", "a", "--point", "x", "--at", "2026-03-01"),
         ("restore", "--to", "a", "--resume", "--only", "database"),
-        ("restore", "--to", "a", "--resume", "--rehearsal", "1h"),
-        ("restore", "--to", "a", "--rehearsal", "59s"),
-        ("restore", "--to", "a", "--rehearsal", "soon"),
-        ("restore", "--into", "a", "--rehearsal", "1h"),
-        ("restore", "--reap", "--destroy", "--to", "a"),
-        ("restore", "--reap", "--into", "a"),
+        ("rehearse", "start", "--to", "a", "--resume", "--for", "1h"),
+        ("rehearse", "start", "--to", "a", "--for", "59s"),
+        ("rehearse", "start", "--to", "a", "--for", "soon"),
+        ("extract", "--into", "a", "--for", "1h"),
+        ("teardown", "--plan", "--to", "a"),
+        ("teardown", "--resume", "--to", "a"),
+        ("rehearse", "stop"),
+        ("extract", "--mode", "etcd", "--into", "a"),
         ("runbook", "nonsense"),
         ("verify", "a", "b"),
     ],
@@ -172,9 +174,9 @@ def test_wide_table_is_fitted_without_losing_text(first: str) -> None:
 
 
 def test_into_with_plan_extracts_nothing(tmp_path: Path) -> None:
-    result = CliRunner().invoke(app, ["restore", "--into", str(tmp_path / "out"), "--plan"])
+    result = CliRunner().invoke(app, ["extract", "--into", str(tmp_path / "out"), "--plan"])
     assert result.exit_code == 2
-    assert "--into and --plan cannot be combined" in result.output
+    assert "No such option" in result.output
     assert not (tmp_path / "out").exists()
 
 

@@ -9,9 +9,9 @@ import pytest
 from drkit.cluster.kube.api import Object
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
-from drkit.restore.workload_data import choose_node
 from drkit.sources.objects.restore.suspend_workloads import find_volume_users
 from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes.volume_steps import choose_node
 
 
 def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:

@@ -18,7 +18,6 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
-from drkit.restore.plan.cluster_plan import LABELS
 from drkit.service.monitor.prometheus import FAMILIES
 from tests.support import ROOT
 from tests.support.prometheus import program
@@ -107,7 +106,6 @@ def test_queries_use_existing_metrics_and_labels(origin: str, query: str) -> Non
         assert name in FAMILIES, origin
         assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {
             "cluster",
-            *LABELS,
             *FAMILIES[name].labels,
         }, origin
 

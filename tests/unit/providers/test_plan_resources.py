@@ -15,12 +15,10 @@ from drkit.providers import naming
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
 from drkit.providers.provider import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from drkit.restore.provision import resources_for_plan
-from drkit.steps.step_graph import RestorePlan
+from drkit.target.infrastructure import resources_for_plan
 from drkit_lab.hetzner_api.project_state import validate_labels
-from tests.unit.restore.test_cluster_plan import reference
+from tests.support.restore.planning import reference_plan
+from tests.support.restore.step_runner import ETCD, MANIFESTS
 
 _HOST = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 hosts = st.from_regex(_HOST, fullmatch=True)
@@ -167,7 +165,7 @@ def test_all_nodes_are_recreated_unchanged_by_default() -> None:
 @pytest.mark.parametrize(("mode", "volumes"), [(ETCD, (7,)), (MANIFESTS, ())])
 def test_only_etcd_mode_reuses_old_volumes(mode: str, volumes: tuple[int, ...]) -> None:
     """Reapplied objects claim new volumes, and a rehearsal leaves the live cluster's volumes alone."""
-    plan = RestorePlan("new", cluster_plan.build_cluster_steps(reference(mode)), (), mode=mode)
+    plan = reference_plan(mode)
     target = Target.model_validate({"provider": "hetzner", "server_type": "cax11", "image": "x", "location": "nbg1"})
     desired = resources_for_plan(plan, target, {"hetzner": {"volumes": [{"id": 7, "name": "pvc-1"}]}}, "restore-1", [])
     assert desired.volumes == volumes

@@ -12,7 +12,6 @@ import pytest
 
 from drkit.providers import naming
 from drkit.restore import provision
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from tests.support.restore.simulated_restore import (
     CONFIG,
@@ -23,6 +22,7 @@ from tests.support.restore.simulated_restore import (
     simulate_restore,
     topology,
 )
+from tests.support.restore.step_runner import ETCD, MANIFESTS
 
 NETWORK = {
     "id": 7,

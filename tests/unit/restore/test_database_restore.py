@@ -4,59 +4,54 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.sql.connection import parse_dsn
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DsnDatabase, Secret, Target, VaultConfig
+from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty, VaultUnreachable, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
-from drkit.restore.plan.planner import RestorePlanner
-from drkit.restore.request import RestoreRequest
+from drkit.restore.open_backups import Backups
+from drkit.restore.planner import build_plan
+from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.postgres.restore import database_plan
-from drkit.sources.postgres.restore.database_actions import DatabaseRestore
-from drkit.steps import restore_journal as journal
-from drkit.steps.step_graph import RestorePlan, RolesDetails
+from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
+from drkit.steps.request import RestoreRequest
+from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths, read_histories, read_history
+from drkit.steps.step import RestorePlan
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.selection import RecoverySet, SelectedSource
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.point import SourceCopies
 from drkit.vault.vault import VaultReader
-from tests.support.builders import NOON, failed, point, source, verifier
+from tests.support.builders import NOON, descriptor, failed, point, point_id, source
+from tests.support.restore.planning import actions
+from tests.support.restore.step_runner import StepRunner, make_backups, make_config, make_plan, write_journal
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
 
-NOW = NOON + timedelta(hours=1)
+
+def _plan(databases: list[str], *names: str) -> RestorePlan:
+    backups = _planning(*map(source, dict.fromkeys((*names, "globals/a"))), databases=databases)
+    return _build(backups, only=names)
 
 
-def _chosen(*names: str) -> list[SelectedSource]:
-    sources = [source(name) for name in names]
-    recovery_point = point(NOON, sources)
-    return [SelectedSource(entry, recovery_point) for entry in sources]
-
-
-def _plan(databases: list[str], *names: str, roles: tuple[str, ...] = ("globals/a",)) -> RestorePlan:
-    return database_plan.build_database_plan(
-        "spare", databases, RecoverySet(tuple(_chosen(*names))), _chosen(*roles), NOW
-    )
+def _build(backups: Backups, **options: Any) -> RestorePlan:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SystemClock, "now", lambda _: NOON + timedelta(hours=1))
+        return build_plan(backups, RestoreRequest(target="spare", **options))
 
 
 def _load_details(restore_plan: RestorePlan, key: str) -> set[str]:
-    """Return the values of one detail across all load steps."""
-    return {getattr(step.details, key) for step in restore_plan.steps if step.action == database_plan.LOAD}
-
-
-def _read(log: journal.Journal) -> journal.RestoreHistory:
-    history = journal.read_journal(log)
-    assert history is not None
-    return history
+    """Return the values of one field across all load steps."""
+    return {getattr(step, key) for step in restore_plan.steps_of(LoadDatabase)}
 
 
 def test_plan_is_deterministic() -> None:
@@ -102,47 +97,50 @@ def test_source_without_a_target_database_is_refused() -> None:
     assert "targets.spare.databases" in refused.value.hint
 
 
-def _planning(*names: str, problems: tuple[DrkitError, ...] = ()) -> RestorePlanner:
-    vault = VaultConfig(url="vault", passphrase=Secret(env="UNSET_VARIABLE"))
-    spare = Target(databases=[DsnDatabase(name="a", dsn=Secret(env="UNSET_VARIABLE"))])
-    config = Config(vaults={"databases": vault}, targets={"spare": spare})
-    catalog = Catalog((point(NOON, [source(name) for name in names]),), problems)
-    return RestorePlanner(config, {}, verifier(), catalog, NOW)
+def _planning(
+    *sources: SourceEntry, databases: Sequence[str] = ("a",), problems: tuple[DrkitError, ...] = ()
+) -> Backups:
+    """Return one recovery point that is an hour old, and the target ``spare``."""
+    config = make_config(
+        targets={"spare": {"databases": [{"name": name, "dsn": {"env": "DSN"}} for name in databases]}}
+    )
+    used = [entry.replace(details={"fingerprint": {"large_objects": 1}}) for entry in sources]
+    newest = point(NOON, used)
+    return make_backups(
+        config,
+        vaults={"databases": MemoryVault()},
+        catalog=Catalog((newest,), problems),
+        descriptors={newest.id: descriptor(NOON, used)},
+    )
 
 
 def test_complete_source_can_be_restored_from_incomplete_point() -> None:
-    planning = _planning("database/a")
-    incomplete = point(NOON, [source("database/a"), failed("database/b")])
-    planning.catalog = Catalog((incomplete,), ())
-    restore_plan, needed = planning.plan_databases(RestoreRequest(point=incomplete.id, only=("database/a",)), "spare")
-    assert ([entry.source.name for entry in needed], restore_plan.warnings) == (["database/a"], ())
+    backups = _planning(source("database/a"), failed("database/b"))
+    plan = _build(backups, point=point_id(NOON), only=("database/a",))
+    assert ([entry.source for entry in plan.sources], plan.warnings) == (["database/a"], ())
     with pytest.raises(PreflightFailed, match="is incomplete: database/b failed"):
-        planning.plan_databases(RestoreRequest(point=incomplete.id), "spare")
+        _build(backups, point=point_id(NOON))
 
 
 def test_database_is_not_restored_without_its_roles() -> None:
     """A dump refers to the roles that own its objects."""
-    planning = _planning("database/a")
-    incomplete = point(NOON, [source("database/a"), failed("globals/a")])
-    planning.catalog = Catalog((incomplete,), ())
     with pytest.raises(PreflightFailed, match="is incomplete: globals/a failed"):
-        planning.plan_databases(RestoreRequest(point=incomplete.id, only=("database/a",)), "spare")
+        _build(_planning(source("database/a"), failed("globals/a")), point=point_id(NOON), only=("database/a",))
 
 
 def test_restore_with_no_database_or_roles_is_refused() -> None:
-    planning = _planning("manifests", "globals/a")
-    for request in (RestoreRequest(), RestoreRequest(only=("manifests",))):
+    backups = _planning(source("manifests"), source("globals/a"))
+    for only in ((), ("manifests",)):
         with pytest.raises(PreflightFailed, match="no complete database backup"):
-            planning.plan_databases(request, "spare")
-    restore_plan, _ = planning.plan_databases(RestoreRequest(only=("globals",)), "spare")
-    assert [step.action for step in restore_plan.steps] == [database_plan.ROLES]
+            _build(backups, only=only)
+    assert actions(_build(backups, only=("globals",))) == ["roles"]
 
 
 def test_unreachable_vault_warns_of_possibly_newer_backups() -> None:
     unreachable = VaultUnreachable(
         "vault offsite (ssh://box) cannot be reached\nssh: connect to host box port 23: timed out"
     )
-    restore_plan, _ = _planning("database/a", problems=(unreachable,)).plan_databases(RestoreRequest(), "spare")
+    restore_plan = _build(_planning(source("database/a"), problems=(unreachable,)))
     assert restore_plan.warnings == ("there may be newer backups: vault offsite (ssh://box) cannot be reached",)
 
 
@@ -155,59 +153,52 @@ def test_database_is_matched_by_full_name_then_by_last_component() -> None:
 def test_plan_lists_its_sources_with_their_age() -> None:
     restore_plan = _plan(["a"], "database/a")
     assert [(entry.source, entry.age) for entry in restore_plan.sources] == [("globals/a", 3600), ("database/a", 3600)]
-    assert not restore_plan.steps[0].details_as(RolesDetails).all
-    assert _plan(["a"], "database/a", "globals/a").steps[0].details_as(RolesDetails).all
+    assert not restore_plan.steps_of(CreateRoles)[0].all_roles
+    assert _plan(["a"], "database/a", "globals/a").steps_of(CreateRoles)[0].all_roles
 
 
-def test_plan_is_refused_if_database_was_removed_from_target() -> None:
-    restore_plan = _plan(["a", "b"], "database/a", "database/b")
-    config = Config(vaults={"databases": VaultConfig(url="vault", passphrase=Secret(env="UNSET_VARIABLE"))})
-    work = DatabaseRestore(config, {}, restore_plan, {}, {"a": parse_dsn("dbname=a", "a")})
-    with (
-        pytest.raises(PreflightFailed, match="no longer has database b"),
-        work.prepare("1", journal.RestoreHistory({})),
-    ):
-        pytest.fail("it began")
+def test_plan_is_refused_if_database_was_removed_from_target(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSN", "dbname=a")
+    with pytest.raises(PreflightFailed, match="no longer has database b"):
+        StepRunner(_plan(["a", "b"], "database/a", "database/b"), config=_planning().config).preflight()
 
 
 def test_journal_records_plan_step_status_and_completion() -> None:
-    log = journal.create_journal("spare", "1", {"target": "Größe"})
-    log.write(step="load a", status=journal.STARTED)
-    assert _read(log).plan == {"target": "Größe"}
-    assert _read(log).steps == {"load a": journal.STARTED}
-    log.write(step="load a", status=journal.DONE, result={"rows": 3})
-    assert not _read(log).finished
-    log.write(status=journal.FINISHED)
-    assert _read(log).steps == {"load a": journal.DONE}
-    assert _read(log).results == {"load a": {"rows": 3}}
-    assert _read(log).finished
+    log = write_journal(make_plan(target="Größe"))
+    log.append(StatusEntry(step="load a", status=RunStatus.STARTED))
+    assert read_history(log.path).plan == make_plan(target="Größe")
+    assert read_history(log.path).steps == {"load a": RunStatus.STARTED}
+    log.append(StatusEntry(step="load a", status=RunStatus.DONE, result=LoadedDump(records=3)))
+    assert not read_history(log.path).finished
+    log.append(StatusEntry(status=RunStatus.FINISHED))
+    assert read_history(log.path).steps == {"load a": RunStatus.DONE}
+    assert read_history(log.path).results == {"load a": LoadedDump(records=3)}
+    assert read_history(log.path).finished
 
 
 def test_truncated_journal_line_is_ignored() -> None:
-    log = journal.create_journal("spare", "1", {"target": "spare"})
-    log.write(step="load a", status=journal.STARTED)
+    log = write_journal(make_plan(target="Größe"))
+    log.append(StatusEntry(step="load a", status=RunStatus.STARTED))
     before = log.path.read_bytes()
-    log.write(step="load a", status=journal.DONE)
+    log.append(StatusEntry(step="load a", status=RunStatus.DONE))
     complete = log.path.read_bytes()
     for end in range(len(before), len(complete) - 1):
         log.path.write_bytes(complete[:end])
-        assert _read(log).steps == {"load a": journal.STARTED}
+        assert read_history(log.path).steps == {"load a": RunStatus.STARTED}
 
 
 def test_journal_without_a_plan_is_ignored() -> None:
-    log = journal.create_journal("spare", "1", {})
+    log = write_journal(make_plan(target="Größe"))
     log.path.write_bytes(b'{"pla')
-    assert journal.read_journal(log) is None
+    assert not list(read_histories([log.path]))
 
 
 def test_newest_journal_is_selected_per_target() -> None:
-    assert journal.latest_journal("spare") is None
+    assert not journal_paths("spare")
     for name in ("20260301T000000Z-ffffff", "20260302T000000Z-000000"):
-        journal.create_journal("spare", name, {})
-    journal.create_journal("other", "20270101T000000Z-000000", {})
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    assert newest.path.stem == "20260302T000000Z-000000"
+        write_journal(make_plan(target="spare"), restore_id=name)
+    write_journal(make_plan(target="other"), restore_id="20270101T000000Z-000000")
+    assert journal_paths("spare")[0].stem == "20260302T000000Z-000000"
 
 
 class _SlowVault(MemoryVault):
@@ -258,12 +249,23 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
     """The second process would delete the files of the first."""
 
     def write() -> list[Path]:
-        return extract_files.extract_sources(tmp_path, [source()], {"databases": MemoryVault()}, PlainReporter())
+        return extract_files.extract_sources(
+            tmp_path, SourceCopies([source()]), {"databases": MemoryVault()}, PlainReporter()
+        )
 
     def write_concurrently(*_: object) -> None:
-        monkeypatch.setattr(extract_files, "stream_archive", lambda *_: None)
+        monkeypatch.setattr("drkit.steps.extraction.stream_archive", lambda *_: None)
         with pytest.raises(TargetNotEmpty, match="is being written to by process"):
             write()
 
-    monkeypatch.setattr(extract_files, "stream_archive", write_concurrently)
+    monkeypatch.setattr("drkit.steps.extraction.stream_archive", write_concurrently)
     assert [path.exists() for path in write()] == [True]
+
+
+def test_accepting_a_missing_source_accepts_no_later_loss() -> None:
+    backups = _planning(source("database/a"), failed("database/b"))
+    plan = _build(backups, point=point_id(NOON), accept_data_loss=True)
+    assert not plan.accepts_further_loss
+    assert not plan.replace(request=plan.request.resumed_with(RestoreRequest())).accepts_further_loss
+    assert plan.replace(request=plan.request.resumed_with(RestoreRequest(accept_data_loss=True))).accepts_further_loss
+    assert _build(backups, point=point_id(NOON), only=("database/a",), accept_data_loss=True).accepts_further_loss

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
-from drkit.restore.extract_files import confine_link, unpack_node_files
 from drkit.sources.k3s import file_archive
+from drkit.sources.k3s.restore.unpack_files import confine_link, unpack_node_files
 
 
 def make_archive(*contents: tuple[TarEntry, bytes]) -> io.BytesIO:

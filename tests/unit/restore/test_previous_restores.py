@@ -2,42 +2,38 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-from drkit.restore import attempt
-from drkit.steps.restore_journal import DESTROYED, DONE, FINISHED, REMOVED, STARTED, Journal, RestoreHistory
+from drkit.restore.previous_restores import find_conflicting, find_destroyable, find_resumable
+from drkit.steps.restore_journal import PlanEntry, RestoreHistory, RunStatus, StatusEntry
+from tests.support.restore.step_runner import MACHINE, make_plan
 
 
-def previous_restore(
-    name: str, *statuses: str, builds: bool = True, expires: str = ""
-) -> tuple[Journal, RestoreHistory]:
+def previous_restore(name: str, *statuses: RunStatus, builds: bool = True, expires: str = "") -> RestoreHistory:
     """Return a restore whose journal has these statuses, first of its step and then of the restore."""
-    steps = [{"id": "server a" if builds else "load a", "action": "server" if builds else "load"}]
-    records: list[dict[str, Any]] = [
-        {"step": steps[0]["id"], "status": status} if status in {STARTED, DONE} else {"status": status}
+    plan = make_plan(expires=expires or None).replace(machines=(MACHINE,) if builds else ())
+    entries = (
+        StatusEntry(step="a" if status in {RunStatus.STARTED, RunStatus.DONE} else "", status=status)
         for status in statuses
-    ]
-    return Journal(Path(f"{name}.jsonl")), RestoreHistory(
-        {"steps": steps, "sources": [], "request": {"expires": expires}}, tuple(records)
     )
+    return RestoreHistory(name, (PlanEntry(plan=plan), *entries))
 
 
-def name(found: tuple[Journal, RestoreHistory] | None) -> str:
+def name(found: RestoreHistory | None) -> str:
     """Return the id of the selected restore, or an empty string."""
-    return "" if found is None else found[0].restore
+    return "" if found is None else found.restore_id
 
 
-COMPLETE = previous_restore("complete", DONE, FINISHED)
-UNFINISHED = previous_restore("half", STARTED)
-PARTLY_DELETED = previous_restore("partly-deleted", STARTED, DESTROYED)
-DELETED = previous_restore("deleted", STARTED, DESTROYED, REMOVED)
-DATABASE_ONLY = previous_restore("small", DONE, FINISHED, builds=False)
-UNFINISHED_DATABASE_ONLY = previous_restore("small-half", STARTED, builds=False)
-REHEARSAL = previous_restore("rehearsal", DONE, FINISHED, expires="2026-03-01T12:00:00Z")
-DELETED_REHEARSAL = previous_restore("rehearsed", DONE, FINISHED, REMOVED, expires="2026-03-01T12:00:00Z")
+COMPLETE = previous_restore("complete", RunStatus.DONE, RunStatus.FINISHED)
+UNFINISHED = previous_restore("half", RunStatus.STARTED)
+PARTLY_DELETED = previous_restore("partly-deleted", RunStatus.STARTED, RunStatus.DESTROYED)
+DELETED = previous_restore("deleted", RunStatus.STARTED, RunStatus.DESTROYED, RunStatus.REMOVED)
+DATABASE_ONLY = previous_restore("small", RunStatus.DONE, RunStatus.FINISHED, builds=False)
+UNFINISHED_DATABASE_ONLY = previous_restore("small-half", RunStatus.STARTED, builds=False)
+REHEARSAL = previous_restore("rehearsal", RunStatus.DONE, RunStatus.FINISHED, expires="2026-03-01T12:00:00Z")
+DELETED_REHEARSAL = previous_restore(
+    "rehearsed", RunStatus.DONE, RunStatus.FINISHED, RunStatus.REMOVED, expires="2026-03-01T12:00:00Z"
+)
 
 
 @pytest.mark.parametrize(
@@ -59,9 +55,9 @@ DELETED_REHEARSAL = previous_restore("rehearsed", DONE, FINISHED, REMOVED, expir
     ],
 )
 def test_selection_of_resumable_removable_and_blocking_restores(
-    newest_first: list[tuple[Journal, RestoreHistory]], resumed: str, removed: str, conflicting: str
+    newest_first: list[RestoreHistory], resumed: str, removed: str, conflicting: str
 ) -> None:
-    """A database restore hides no unfinished cluster, and a repeated ``--destroy`` spares a complete one."""
-    assert name(attempt.find_resumable(newest_first)) == resumed
-    assert name(attempt.find_destroyable(newest_first)) == removed
-    assert name(attempt.find_conflicting(newest_first)) == conflicting
+    """A database restore hides no unfinished cluster, and a repeated teardown spares a complete one."""
+    assert name(find_resumable(newest_first)) == resumed
+    assert name(find_destroyable(newest_first)) == removed
+    assert name(find_conflicting(newest_first)) == conflicting

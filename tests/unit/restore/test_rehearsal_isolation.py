@@ -10,16 +10,10 @@ import pytest
 from ruamel.yaml import YAML
 
 from drkit.service.cronjobs.cronjob_objects import labels as job_labels
-from drkit.sources.objects.restore.isolation import (
-    EXPIRES_LABEL,
-    REHEARSAL_LABEL,
-    RehearsalFilter,
-    expired_namespaces,
-    find_backup_secrets,
-    namespace_labels,
-)
+from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.object_steps import NamespaceLabelTransform, SuspendTransform
 from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch
+from drkit.target.rehearsal_namespaces import EXPIRES_LABEL, REHEARSAL_LABEL, expired_namespaces, namespace_labels
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ADMIT = RehearsalFilter()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common import process, redaction
-from drkit.common.clock import SystemClock
 from drkit.common.errors import (
     DrkitError,
     HostKeyError,
@@ -28,15 +26,22 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.progress import PlainReporter
-from drkit.restore.attempt import execute_plan, running_restores
-from drkit.restore.report_output import save_report
+from drkit.common.state_files import Journal
+from drkit.common.values import from_document, to_document
+from drkit.providers.provider import ProvisionedServer
+from drkit.restore.previous_restores import read_previous
 from drkit.restore.restore_report import RestoreReport, find_critical_path
-from drkit.steps import executor, step_graph
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
-from drkit.steps.step_graph import DatabaseDetails, PlannedSource, RestorePlan, Step, StepDetails
+from drkit.sources.postgres.restore.database_steps import LoadDatabase
+from drkit.steps import executor
+from drkit.steps.executor import ready_steps
+from drkit.steps.restore_journal import RestoreHistory, RunStatus, journal_paths, read_history
+from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, sort_steps
+from drkit.steps.step_results import OldDnsRecord, StepResult
+from drkit.steps.target_lock import running_restores
+from drkit.target.machines import CreatedServer, NewNode
+from tests.support.restore.step_runner import FakeStep, make_backups, make_config, make_plan, run_plan, write_journal
 
-Run = Callable[[StepCall], Mapping[str, Any] | None]
+Run = Callable[[StepCall], StepResult | None]
 
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
@@ -44,10 +49,8 @@ _TIMEOUT = 20.0
 """Seconds to wait for something that should happen at once; only a failing test reaches this limit."""
 
 
-def _step(name: str, *needs: str, **details: Any) -> Step:
-    return Step(
-        name, name.partition(" ")[0], f"do {name}", needs, DatabaseDetails(**details) if details else StepDetails()
-    )
+def _step(name: str, *needs: str) -> Step:
+    return FakeStep(name=name, needs=needs)
 
 
 def _never(call: StepCall) -> None:
@@ -55,38 +58,22 @@ def _never(call: StepCall) -> None:
 
 
 def _plan(*steps: Step) -> RestorePlan:
-    return RestorePlan("spare", steps, (PlannedSource("database/a", "20260301T120000Z-abc123", 60, 1000),))
+    return make_plan(*steps, target="spare")
 
 
-class _Work:
-    """A fake restore that provides the given actions, or fails its preflight with ``refuse``."""
+class TextResult(StepResult):
+    """A result for later steps."""
 
-    def __init__(self, actions: Mapping[str, StepAction | Run], refuse: DrkitError | None = None) -> None:
-        self.actions = {
-            name: action if isinstance(action, StepAction) else StepAction(action) for name, action in actions.items()
-        }
-        self.refuse = refuse
-
-    @contextmanager
-    def prepare(self, restore_id: str, history: journal.RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
-        assert history.plan["target"] == "spare"
-        assert restore_id == restore_id.lower()
-        if self.refuse is not None:
-            raise self.refuse
-        yield self.actions
+    text: str
 
 
-def _run(plan: RestorePlan, actions: Mapping[str, StepAction | Run], *, resume: bool = False) -> RestoreReport:
-    resumed = journal.latest_journal("spare") if resume else None
-    return execute_plan(plan, _Work(actions), resumed, SystemClock(), PlainReporter(), save_report)
+def _run(plan: RestorePlan, work: Mapping[str, Run], *, resume: bool = False) -> RestoreReport:
+    FakeStep.work = work
+    return run_plan(plan, resume=resume)
 
 
-def _history() -> journal.RestoreHistory:
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    history = journal.read_journal(newest)
-    assert history is not None
-    return history
+def _history() -> RestoreHistory:
+    return read_history(journal_paths("spare")[0])
 
 
 @pytest.mark.parametrize(
@@ -100,7 +87,7 @@ def _history() -> journal.RestoreHistory:
 )
 def test_duplicate_ids_unknown_dependencies_and_cycles_are_rejected(steps: list[Step], message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        _plan(*steps)
+        sort_steps(steps)
 
 
 @st.composite
@@ -109,7 +96,7 @@ def _plans(draw: st.DrawFn) -> tuple[Step, ...]:
     steps = []
     for number in range(count):
         needs = draw(st.sets(st.integers(0, number - 1), max_size=3)) if number else set()
-        steps.append(Step(f"s{number}", "do", "", tuple(f"s{dependency}" for dependency in sorted(needs))))
+        steps.append(_step(f"do {number}", *(f"do {dependency}" for dependency in sorted(needs))))
     return tuple(draw(st.permutations(steps)))
 
 
@@ -133,13 +120,15 @@ def test_every_step_runs_once_after_its_dependencies(steps: tuple[Step, ...]) ->
 @given(_plans())
 def test_plan_round_trips_through_json(steps: tuple[Step, ...]) -> None:
     plan = _plan(*steps)
-    assert step_graph.parse_plan(json.loads(json.dumps(plan.as_json()))) == plan
+    assert from_document(RestorePlan, json.loads(json.dumps(to_document(plan)))) == plan
 
 
-@pytest.mark.parametrize("document", [{}, {"target": "x", "steps": [{"id": "a", "database": "b", "needs": []}]}])
-def test_journal_of_another_version_is_refused(document: dict[str, Any]) -> None:
+@pytest.mark.parametrize("renamed", ["entry", "class", "name", "FakeStep", "step_runner"])
+def test_journal_of_another_version_is_refused(renamed: str) -> None:
+    path = write_journal(_plan(_step("a"))).path
+    path.write_text(path.read_text().replace(renamed, "unknown"))
     with pytest.raises(PreflightFailed, match="another version"):
-        step_graph.parse_plan(document)
+        read_previous(make_config(), "spare", strict=True)
 
 
 def test_independent_steps_run_concurrently() -> None:
@@ -152,11 +141,10 @@ def test_independent_steps_run_concurrently() -> None:
 
 
 def test_group_limits_concurrency_and_starts_steps_in_plan_order() -> None:
-    groups = {"load": ConcurrencyGroup("databases", 2)}
-    steps = [_step("load a"), _step("load b"), _step("load c"), _step("boot d"), _step("boot e", "boot d")]
+    steps = [*(LoadDatabase(database=name) for name in "abc"), _step("boot d"), _step("boot e", "boot d")]
 
     def next_steps(done: set[str], started: set[str]) -> list[str]:
-        return [step.id for step in ready_steps(steps, done, started, groups)]
+        return [step.id for step in ready_steps(steps, done, [step for step in steps if step.id in started])]
 
     assert next_steps(set(), set()) == ["load a", "load b", "boot d"]
     assert next_steps({"load a"}, {"load b"}) == ["load c", "boot d"]
@@ -164,19 +152,19 @@ def test_group_limits_concurrency_and_starts_steps_in_plan_order() -> None:
 
 
 def test_results_reach_later_steps_even_after_resume() -> None:
-    seen: list[Mapping[str, Any]] = []
+    seen: list[StepResult] = []
     broken = [True]
 
     def second(call: StepCall) -> None:
-        seen.append(call.results["first"])
+        seen.append(call.context.results["first"])
         if broken.pop() if broken else False:
             raise RestoreFailed("not yet")
 
     plan = _plan(_step("first"), _step("second", "first"))
     with pytest.raises(RestoreFailed):
-        _run(plan, {"first": lambda _: {"address": "192.0.2.1"}, "second": second})
+        _run(plan, {"first": lambda _: TextResult(text="192.0.2.1"), "second": second})
     _run(plan, {"first": _never, "second": second}, resume=True)
-    assert seen == [{"address": "192.0.2.1"}] * 2
+    assert seen == [TextResult(text="192.0.2.1")] * 2
 
 
 class _Listener(PlainReporter):
@@ -203,9 +191,9 @@ def test_failure_lets_running_steps_finish_and_starts_no_more(capsys: pytest.Cap
         ended.append(call.step.id)
 
     plan = _plan(_step("fail"), _step("work a"), _step("work b", "work a"), _step("work c", "fail"))
-    actions = _Work({"fail": fail, "work": work})
+    FakeStep.work = {"fail": fail, "work": work}
     with pytest.raises(VerificationFailed, match="fail: not the same") as raised:
-        execute_plan(plan, actions, None, SystemClock(), listener, save_report)
+        run_plan(plan, make_backups(reporter=listener))
     assert ended == ["work a"]
     assert "fail: not the same; waiting for the running steps to finish: work a" in capsys.readouterr().err
     assert "look at it" in raised.value.hint
@@ -228,7 +216,7 @@ def test_simultaneous_failures_are_reported_together() -> None:
 
 def test_unexpected_exception_propagates_and_can_be_resumed() -> None:
     with pytest.raises(ZeroDivisionError):
-        _run(_plan(_step("divide")), {"divide": lambda _: {"never": 1 // 0}})
+        _run(_plan(_step("divide")), {"divide": lambda _: TextResult(text=str(1 // 0))})
     assert _history().steps == {"divide": "failed"}
     assert _run(_plan(_step("divide")), {"divide": lambda _: None}, resume=True).finished
 
@@ -253,20 +241,21 @@ def test_resume_skips_finished_steps_and_flags_started_ones() -> None:
 
 def test_restore_can_be_resumed_after_any_journal_line() -> None:
     plan = _plan(_step("do a"), _step("do b"), _step("do c", "do a", "do b"), _step("do d", "do c"))
-    _run(plan, {"do": lambda _: {"left": 1}})
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    lines = newest.path.read_bytes().splitlines(keepends=True)[:-1]
+    _run(plan, {"do": lambda _: TextResult(text=str(1))})
+    newest = journal_paths("spare")[0]
+    lines = newest.read_bytes().splitlines(keepends=True)[:-1]
     for count in range(1, len(lines) + 1):
         for torn in (b"", b'{"step": "do a", "sta'):
-            newest.path.write_bytes(b"".join(lines[:count]) + torn)
+            newest.write_bytes(b"".join(lines[:count]) + torn)
             before = {step for step, status in _history().steps.items() if status == "done"}
             called: list[str] = []
 
-            def do(call: StepCall, called: list[str] = called) -> dict[str, int]:
-                assert all(call.results[dependency] == {"left": 1} for dependency in call.step.needs)
+            def do(call: StepCall, called: list[str] = called) -> TextResult:
+                assert all(
+                    call.context.results[dependency] == TextResult(text=str(1)) for dependency in call.step.needs
+                )
                 called.append(call.step.id)
-                return {"left": 1}
+                return TextResult(text=str(1))
 
             report = _run(plan, {"do": do}, resume=True)
             assert set(called) == {step.id for step in plan.steps} - before
@@ -293,17 +282,14 @@ def test_concurrent_restore_to_the_same_target_is_refused() -> None:
     assert refused == ["wait for it to finish"]
 
 
-def test_unknown_action_is_refused_before_any_step_runs() -> None:
-    with pytest.raises(PreflightFailed, match="cannot execute these planned steps: fly"):
-        _run(_plan(_step("walk"), _step("fly")), {"walk": _never})
-    assert journal.latest_journal("spare") is None
+def test_failed_preflight_leaves_no_journal(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: RestoreContext) -> None:
+        raise TargetNotEmpty("alive")
 
-
-def test_failed_preflight_leaves_no_journal() -> None:
-    work = _Work({}, TargetNotEmpty("alive"))
+    monkeypatch.setattr(FakeStep, "preflight", refuse)
     with pytest.raises(TargetNotEmpty):
-        execute_plan(_plan(_step("a")), work, None, SystemClock(), PlainReporter(), save_report)
-    assert journal.latest_journal("spare") is None
+        _run(_plan(_step("a")), {"a": _never})
+    assert not journal_paths("spare")
 
 
 def test_signal_stops_running_steps_and_can_be_resumed() -> None:
@@ -336,7 +322,7 @@ def test_step_messages_appear_once_in_the_report_after_resume() -> None:
         call.warn("not as it was")
         call.note("worth knowing")
         call.reissue("the kubeconfig of the CI")
-        call.record_old_dns("docfast.dev", "A", list(values))
+        call.record_old_dns(OldDnsRecord("docfast.dev", "A", tuple(values)))
         if not call.is_retry:
             values[:] = ["203.0.113.9"]
             raise RestoreFailed("cut after the record was changed")
@@ -355,24 +341,22 @@ def test_step_messages_appear_once_in_the_report_after_resume() -> None:
 def test_server_names_are_not_redacted_in_the_journal() -> None:
     """A name may contain a password, and a resumed restore finds the server by name."""
     redaction.register_secret("docfast")
-    _run(_plan(_step("make")), {"make": lambda _: {"provider_name": "docfast-w1-r617454", "address": "docfast"}})
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    history = journal.read_journal(newest)
-    assert history is not None
-    assert history.results["make"] == {"provider_name": "docfast-w1-r617454", "address": "***"}
+    name = "docfast-w1-r617454"
+    result = CreatedServer(server=ProvisionedServer(name, "w1", ""), node=NewNode(name, "agent", ()))
+    _run(_plan(_step("make")), {"make": lambda _: result.replace(compared=("docfast",))})
+    assert _history().results["make"] == result.replace(compared=("***",))
 
 
-@pytest.mark.parametrize("full_at", ["plan", "attempt", "step"])
+@pytest.mark.parametrize("full_at", ["plan", "attempt", "status"])
 def test_full_disk_is_reported_with_a_resume_hint(monkeypatch: pytest.MonkeyPatch, full_at: str) -> None:
-    write = journal.Journal.write
+    write = Journal.append
 
-    def full(self: journal.Journal, **record: Any) -> None:
-        if full_at in record:
+    def full(self: Journal[Any], record: Any) -> None:
+        if record.entry == full_at:
             raise OSError(errno.ENOSPC, "No space left on device")
-        write(self, **record)
+        write(self, record)
 
-    monkeypatch.setattr(journal.Journal, "write", full)
+    monkeypatch.setattr(Journal, "append", full)
     with pytest.raises(RestoreFailed, match="No space left") as failed:
         _run(_plan(_step("a"), _step("b", "a")), {"a": lambda _: None, "b": lambda _: None})
     assert "--resume" in failed.value.hint
@@ -381,35 +365,33 @@ def test_full_disk_is_reported_with_a_resume_hint(monkeypatch: pytest.MonkeyPatc
 def test_secrets_are_redacted_in_the_journal() -> None:
     redaction.register_secret("correct horse")
 
-    def leak(call: StepCall) -> dict[str, str]:
+    def leak(call: StepCall) -> TextResult:
         call.warn("it is correct horse")
-        return {"password": "correct horse"}
+        return TextResult(text="correct horse")
 
     _run(_plan(_step("leak")), {"leak": leak})
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    assert "correct horse" not in newest.path.read_text()
+    newest = journal_paths("spare")[0]
+    assert "correct horse" not in newest.read_text()
 
 
 def test_newest_restore_is_found_even_if_the_clock_went_back() -> None:
-    journal.create_journal("spare", "20991231t235959z-abc123", _plan().as_json())
+    write_journal(_plan(), restore_id="20991231t235959z-abc123")
     _run(_plan(_step("do")), {"do": lambda _: None})
-    newest = journal.latest_journal("spare")
-    assert newest is not None
-    assert newest.restore.startswith("21000101t000000z-")
+    newest = journal_paths("spare")[0]
+    assert newest.stem.startswith("21000101t000000z-")
 
 
 def test_database_name_equal_to_a_password_does_not_prevent_resume() -> None:
     redaction.register_secret("billing")
-    plan = _plan(_step("load billing", database="billing"))
+    plan = _plan(_step("load billing"))
 
     def refuse(_: StepCall) -> None:
         raise RestoreFailed("not now")
 
     with pytest.raises(RestoreFailed, match="not now"):
         _run(plan, {"load": refuse})
-    assert step_graph.parse_plan(_history().plan) == plan
-    assert _history().steps == {"load billing": journal.FAILED}
+    assert _history().plan == plan
+    assert _history().steps == {"load billing": RunStatus.FAILED}
 
 
 def test_critical_path_is_the_longest_chain() -> None:
@@ -422,7 +404,7 @@ def test_critical_path_is_the_longest_chain() -> None:
 
 @given(_plans(), st.lists(st.floats(0, 100), min_size=12, max_size=12))
 def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[Step, ...], times: list[float]) -> None:
-    seconds = {f"s{number}": time for number, time in enumerate(times)}
+    seconds = {f"do {number}": time for number, time in enumerate(times)}
     critical_path = find_critical_path(steps, seconds)
     by_id = {step.id: step for step in steps}
     assert all(
@@ -430,7 +412,7 @@ def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[S
         for before, after in zip(critical_path.steps, critical_path.steps[1:], strict=False)
     )
     ends: dict[str, float] = {}
-    for step in step_graph.sort_steps(steps):
+    for step in sort_steps(steps):
         ends[step.id] = max((ends[dependency] for dependency in step.needs), default=0.0) + seconds[step.id]
     assert critical_path.seconds == pytest.approx(max(ends.values()), abs=0.001)
 
@@ -453,9 +435,9 @@ def test_transient_errors_are_retried(error: DrkitError) -> None:
 
     report = _run(_plan(_step("a")), {"a": do})
     assert resumed_flags == [False, True, True]
-    (step,) = report.as_json()["steps"]
+    (step,) = to_document(report)["steps"]
     assert step["status"] == "done"
-    assert any(error.message in note for note in report.as_json()["notes"])
+    assert any(error.message in note for note in to_document(report)["notes"])
 
 
 @pytest.mark.usefixtures("no_retry_delay")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import replace
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -15,22 +14,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.clock import format_timestamp_ms
+from drkit.cli.restore_output import format_plan
 from drkit.common.html import GAP_WIDTH, TimeAxis
+from drkit.common.values import to_document
 from drkit.restore import report_output, restore_report
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
-from drkit.restore.restore_report import AttemptReport, DurationSample, RestoreReport
+from drkit.restore.restore_report import AttemptReport, PlanPreview, RestoreReport
 from drkit.service.monitor.status_facts import read_latest_restores
-from drkit.steps import restore_journal as journal
-from drkit.steps.executor import ConcurrencyGroup
-from drkit.steps.step_graph import PlannedSource, RestorePlan, Step, StepDetails
+from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, RunStatus, StatusEntry
+from drkit.steps.step import RestorePlan, Step, StepCategory
+from drkit.steps.step_results import StepMessage, StepResult
 from tests.support import html_checks
 from tests.support.builders import NOON
-from tests.unit.restore.test_cluster_plan import reference
+from tests.support.restore.planning import reference_plan
+from tests.support.restore.step_runner import RESTORE_ID, FakeStep
 
 EVIL = "load <script>alert(1)</script>&\x1b[2J"
-_SECONDS = {"server": 31.0, "pod-load": 42.0, "k3s": 12.0, "datastore": 9.0}
+_SECONDS = {"server": 31.0, "load": 42.0, "k3s": 12.0, "datastore": 9.0}
 
 
 class _Journal:
@@ -38,62 +38,51 @@ class _Journal:
 
     def __init__(self, plan: RestorePlan) -> None:
         self.plan = plan
-        self.records: list[dict[str, Any]] = []
-        self._began = NOON
+        self.records: list[RestoreEntry] = []
+        self._start = NOON
         self._done: set[str] = set()
 
-    def attempt(self, after: float, *, until: str = "", status: str = journal.FINISHED) -> None:
+    def attempt(self, after: float, *, until: str = "", status: RunStatus = RunStatus.FINISHED) -> None:
         """Record an attempt that runs all remaining steps; the step ``until`` ends with ``status``."""
-        self._began += timedelta(seconds=after)
-        self.records.append({"attempt": 1, "at": format_timestamp_ms(self._began)})
+        self._start += timedelta(seconds=after)
+        self.records.append(AttemptEntry(at=self._start))
         ends = dict.fromkeys(self._done, 0.0)
-        events: list[tuple[float, dict[str, Any]]] = []
+        events: list[StatusEntry] = []
         for step in self.plan.steps:
             if step.id in self._done or not set(step.needs) <= ends.keys():
                 continue
             started = max((ends[dependency] for dependency in step.needs), default=0.0)
             ended = started + _SECONDS.get(step.action, 2.5)
-            events.append((started, {"step": step.id, "status": journal.STARTED}))
-            if step.id == until:
-                events += (
-                    []
-                    if status == restore_report.KILLED
-                    else [(ended, {"step": step.id, "status": status, "error": "cut <off>"})]
-                )
-            else:
+            events.append(StatusEntry(step=step.id, status=RunStatus.STARTED, since=started))
+            if step.id != until:
                 ends[step.id] = ended
-                events.append((ended, {"step": step.id, "status": journal.DONE, "result": {}}))
+                events.append(StatusEntry(step=step.id, status=RunStatus.DONE, result=StepResult(), since=ended))
+            elif status != RunStatus.KILLED:
+                events.append(StatusEntry(step=step.id, status=status, error="cut <off>", since=ended))
         self._done |= ends.keys()
-        last = max(moment for moment, _ in events)
-        events += [(last, {"status": journal.FINISHED})] if status == journal.FINISHED else []
-        for moment, record in sorted(events, key=lambda event: event[0]):
-            at = format_timestamp_ms(self._began + timedelta(seconds=moment))
-            self.records.append({**record, "at": at, "since": round(moment, 3)})
+        events.sort(key=lambda event: event.since)
+        self.records += events
+        if status == RunStatus.FINISHED:
+            self.records.append(StatusEntry(status=status, since=max(ends.values())))
 
-    def add_message(self, kind: str, value: Any) -> None:
-        self.records.append({"step": self.plan.steps[0].id, "message_type": kind, "value": value, "since": 0.0})
+    def add_message(self, kind: Any, value: Any) -> None:
+        self.records.append(StepMessage(step=self.plan.steps[0].id, message_type=kind, value=value))
 
     def report(self) -> RestoreReport:
-        history = journal.RestoreHistory(self.plan.as_json(), tuple(self.records))
-        return restore_report.build_report(self.plan, history, "20260301t120000z-abc123")
+        return restore_report.build_report(self.plan, RestoreHistory(RESTORE_ID, tuple(self.records)))
 
 
 def _plan(*extra: Step) -> RestorePlan:
     drawn = (PlannedSource("datastore", "20260301T030000Z-abc123", 18_000, 12_000_000),)
-    return RestorePlan(
-        "new-cluster",
-        (*cluster_plan.build_cluster_steps(reference()), *extra),
-        drawn,
-        ("the <b>plan</b> warns",),
-        "etcd",
-    )
+    plan = reference_plan()
+    return plan.replace(steps=(*plan.steps, *extra), sources=drawn, skipped=(), warnings=("the <b>plan</b> warns",))
 
 
 def _resumed() -> RestoreReport:
     """Return the report of a restore that failed, was killed, and finished two hours later."""
-    written = _Journal(_plan(Step(EVIL, "no such action", "x" * 200, ("dns",))))
-    written.attempt(0, until="join k3s-w2", status=journal.FAILED)
-    written.attempt(600, until="load postgres/main-db/docfast", status=restore_report.KILLED)
+    written = _Journal(_plan(FakeStep(name=EVIL, needs=("dns",))))
+    written.attempt(0, until="join k3s-w2", status=RunStatus.FAILED)
+    written.attempt(600, until="load postgres/main-db/docfast", status=RunStatus.KILLED)
     written.attempt(7200)
     written.add_message("reissue", "the kubeconfig of the CI")
     written.add_message("old-record", {"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"]})
@@ -104,35 +93,33 @@ def test_report_covers_all_attempts_and_the_time_between_them() -> None:
     result = _resumed()
     assert [attempt.status for attempt in result.attempts] == ["failed", "killed", "finished"]
     assert [attempt.start for attempt in result.attempts] == [0, 600, 7800]
-    assert result.seconds == 7800 + result.attempts[-1].seconds
+    assert result.rto_seconds == 7800 + result.attempts[-1].seconds
     assert {(run.id, run.status, run.attempt) for run in result.aborted} == {
         ("join k3s-w2", "failed", 1),
         ("load postgres/main-db/docfast", "killed", 2),
     }
-    assert {run.id for run in result.steps} == {step.id for step in result.plan.steps}
+    assert {run.id for run in result.steps} == {EVIL, *(step.id for step in _plan().steps)}
 
 
 def test_uninterrupted_restore_takes_as_long_as_its_critical_path() -> None:
     written = _Journal(_plan())
     written.attempt(0)
     result = written.report()
-    assert result.critical.seconds == pytest.approx(result.seconds)
-    assert result.critical.steps[0] == "network"
-    assert result.critical.steps[-1] == "dns"
+    assert result.critical_path.seconds == pytest.approx(result.rto_seconds)
+    assert result.critical_path.steps[0] == "network"
+    assert result.critical_path.steps[-1] == "dns"
 
 
 def test_status_ignores_the_report_of_another_cluster(tmp_path: Path) -> None:
     report = _resumed()
     (tmp_path / "spare").mkdir()
-    (tmp_path / "spare/1.json").write_text(
-        json.dumps(replace(report, plan=replace(report.plan, cluster="a")).as_json())
-    )
+    (tmp_path / "spare/1.json").write_text(json.dumps(to_document(report.replace(cluster="a"))))
     assert len(read_latest_restores(tmp_path, "a")) == 1
     assert not read_latest_restores(tmp_path, "b")
 
 
 def test_json_has_the_keys_that_scripts_use() -> None:
-    document = json.loads(json.dumps(_resumed().as_json()))
+    document = json.loads(json.dumps(to_document(_resumed())))
     assert {
         "request",
         "target", "started", "point", "sources", "verified", "rto_seconds", "roles_created", "warnings", "steps"
@@ -146,9 +133,9 @@ def test_json_has_the_keys_that_scripts_use() -> None:
 
 def test_failed_restore_is_not_reported_as_verified() -> None:
     written = _Journal(_plan())
-    written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
+    written.attempt(0, until="datastore k3s-mgr", status=RunStatus.FAILED)
     result = written.report()
-    assert result.as_json()["verified"] is False
+    assert to_document(result)["verified"] is False
     assert "match the backup" not in "\n".join(
         (*report_output.format_report(result), report_output.render_html(result))
     )
@@ -156,17 +143,16 @@ def test_failed_restore_is_not_reported_as_verified() -> None:
 
 def test_restore_destroyed_before_finishing_is_not_a_success() -> None:
     written = _Journal(_plan())
-    written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
-    written.records.append({"status": journal.DESTROYED})
+    written.attempt(0, until="datastore k3s-mgr", status=RunStatus.FAILED)
+    written.records.append(StatusEntry(status=RunStatus.DESTROYED))
     result = written.report()
-    assert result.as_json()["verified"] is False
+    assert to_document(result)["verified"] is False
     assert report_output.format_report(result)[-1].startswith("not restored: failed")
 
 
-def test_every_action_has_a_kind() -> None:
-    """An action without a kind would be drawn in the fallback color."""
-    for mode in ("etcd", "manifests"):
-        assert {step.action for step in cluster_plan.build_cluster_steps(reference(mode))} <= ACTION_CATEGORIES.keys()
+def test_every_category_has_a_color() -> None:
+    page = report_output.render_html(_resumed())
+    assert all(f".bar.{category}," in page for category in StepCategory)
 
 
 def test_html_report_is_self_contained_and_escapes_names() -> None:
@@ -191,7 +177,8 @@ def test_chart_has_accessible_labels_and_tooltips() -> None:
 
 
 def _parse_chart(result: RestoreReport) -> ET.Element:
-    return ET.fromstring(report_output.render_waterfall(result))  # noqa: S314 - trusted input
+    (chart,) = re.findall("(?s)<svg.*</svg>", report_output.render_html(result))
+    return ET.fromstring(chart)  # noqa: S314 - trusted input
 
 
 def _number(element: ET.Element, name: str) -> float:
@@ -221,7 +208,9 @@ def test_time_axis_is_monotonic_with_fixed_gaps_and_spaced_ticks(
 ) -> None:
     started, reports = 0.0, []
     for number, (seconds, gap) in enumerate(attempts, 1):
-        reports.append(AttemptReport(number, "", started, seconds, "failed"))
+        reports.append(
+            AttemptReport(number=number, started=NOON, start=started, seconds=seconds, status=RunStatus.FAILED)
+        )
         started += seconds + gap
     axis = TimeAxis(reports, 300, 1000)
     end = reports[-1].start + reports[-1].seconds
@@ -261,60 +250,7 @@ def test_chart_has_no_overlap_or_overflow_in_a_browser(tmp_path: Path, width: in
     }
 
 
-def test_estimates_come_from_earlier_runs_of_the_same_action() -> None:
-    """The estimate is the median of the runs closest in size, scaled by size."""
-    steps = (
-        Step("load a", "load", "", (), StepDetails(size=2_000_000_000)),
-        Step("boot", "boot", ""),
-        Step("new", "new", ""),
-    )
-    samples = [DurationSample("load", 1_000_000_000, seconds) for seconds in (9.0, 10.0, 30.0)]
-    samples += [DurationSample("load", 1000, 0.2)] + [DurationSample("boot", 0, seconds) for seconds in (20.0, 40.0)]
-    estimate = restore_report.estimate_plan(steps, samples[:3] + samples[4:], {})
-    assert estimate.steps == {"load a": 20.0, "boot": 30.0}
-    assert estimate.unknown == ("new",)
-    assert estimate.path.seconds == 30.0
-
-
-def test_estimate_respects_concurrency_limits() -> None:
-    loads = tuple(Step(f"load {number}", "load", "") for number in range(5))
-    steps = (*loads, Step("boot", "boot", ""), Step("end", "end", "", tuple(step.id for step in loads)))
-    samples = [DurationSample("load", 0, 10.0), DurationSample("boot", 0, 25.0), DurationSample("end", 0, 1.0)]
-    estimate = restore_report.estimate_plan(steps, samples, {"load": ConcurrencyGroup("databases", 2)})
-    assert (estimate.seconds, estimate.path.seconds) == (31.0, 25.0)
-    assert estimate.as_json()["seconds"] == 31.0
-    assert restore_report.estimate_plan(steps, samples, {}).seconds == 25.0
-
-
-@given(st.lists(st.tuples(st.integers(0, 10**12), st.floats(0.1, 1000)), min_size=1), st.integers(0, 10**12))
-def test_estimate_lies_within_measured_rates(seen: list[tuple[int, float]], size: int) -> None:
-    samples = [DurationSample("load", sample_size, seconds) for sample_size, seconds in seen]
-    found = restore_report.estimate_plan((Step("load", "load", "", (), StepDetails(size=size)),), samples, {}).steps[
-        "load"
-    ]
-    small = 16_000_000
-    rates = [seconds / max(sample_size, small) for sample_size, seconds in seen]
-    assert min(rates) * max(size, small) <= found + 0.001
-    assert found - 0.001 <= max(rates) * max(size, small)
-
-
-def test_only_uninterrupted_steps_are_used_as_samples() -> None:
-    written = _Journal(_plan())
-    written.attempt(0, until="join k3s-w2", status=journal.FAILED)
-    written.attempt(60)
-    history = journal.RestoreHistory(written.plan.as_json(), tuple(written.records))
-    samples = restore_report.collect_samples([history, journal.RestoreHistory({"another": "version"})])
-    assert len(samples) == len(written.plan.steps) - 1
-    assert restore_report.estimate_plan(written.plan.steps, samples, {}).unknown == ()
-
-
-def test_plan_shows_estimates_or_their_absence() -> None:
-    plan = _plan()
-    without_history = "\n".join(report_output.format_plan(plan, restore_report.estimate_plan(plan.steps, [], {})))
-    assert "no similar restore has run on this machine" in without_history
-    assert "datastore  20260301T030000Z-abc123  5 h" in without_history
-    with_history = report_output.format_plan(
-        plan, restore_report.estimate_plan(plan.steps, [DurationSample("server", 0, 31.0)], {})
-    )
-    assert any(re.search(r"server k3s-w1 .* 31\.0 s +network$", line) for line in with_history)
-    assert with_history[-1].startswith("estimate: at least 31.0 s")
+def test_plan_shows_sources_and_dependencies() -> None:
+    lines = format_plan(PlanPreview(**dict(_plan())))
+    assert "datastore  20260301T030000Z-abc123  5 h" in lines
+    assert any(re.search(r"server k3s-w1 .* network$", line) for line in lines)

@@ -16,7 +16,6 @@ from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, parse_flags
 from drkit.sources.k3s.restore.node_replacement import (
     SKIP_FILE_CONTENT,
-    NewNode,
     OldNode,
     RebuildSettings,
     address_replacer,
@@ -24,6 +23,7 @@ from drkit.sources.k3s.restore.node_replacement import (
     find_old_node,
 )
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.target.machines import NewNode
 
 TOKEN = "K10" + "a" * 64 + "::server:of-the-cluster"
 CONFIG = "/etc/rancher/k3s/config.yaml"
@@ -341,7 +341,7 @@ def test_identity_packaged_and_unrelated_files_are_not_restored() -> None:
     result = rewrite_node(make_old_node("srv1", "10.0.0.2", **dict.fromkeys(files, "x")))
     assert not set(files) & set(result.files)
     assert [note for note in result.notes if "not restored" in note] == [
-        "new1 (was srv1): not restored: /etc/wireguard/wg0 (drkit restore --only server-files --into DIR)"
+        "new1 (was srv1): not restored: /etc/wireguard/wg0 (drkit extract --only server-files --into DIR)"
     ]
 
 

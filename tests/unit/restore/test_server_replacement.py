@@ -13,13 +13,9 @@ from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, Provis
 from drkit.restore import old_cluster, provision
 from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets
-from drkit.sources.k3s.restore.node_replacement import NewNode
-from drkit.sources.k3s.restore.server_access import (
-    read_public_key,
-    server_from_result,
-    server_to_result,
-    target_ssh_settings,
-)
+from drkit.steps.restore_journal import RunStatus, StatusEntry, read_history
+from drkit.target.machines import CreatedServer, NewNode, read_public_key, target_ssh_settings
+from tests.support.restore.step_runner import make_plan, write_journal
 
 HETZNER = {
     "interfaces": [
@@ -77,7 +73,9 @@ def test_server_round_trips_through_the_journal() -> None:
         "a-r1", "a", "192.0.2.1", ("192.0.2.1",), ("10.0.0.1",), ("ssh-ed25519 AAAA",), "cax11", "nbg1"
     )
     server = replace(server, provider_id="hcloud://42")
-    assert server_from_result(server_to_result(server, NewNode("a-r1", "server", ("10.0.0.1",)))) == server
+    result = CreatedServer(server=server, node=NewNode("a-r1", "server", ("10.0.0.1",)))
+    journal = write_journal(make_plan(), StatusEntry(step="server a", status=RunStatus.DONE, result=result))
+    assert read_history(journal.path).results == {"server a": result}
 
 
 def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:

@@ -8,23 +8,16 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import PreflightFailed, UsageError
+from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProviderVolume
-from drkit.restore.plan.cluster_plan import build_cluster_steps
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from drkit.restore.provision import resources_for_plan
 from drkit.sources.objects.restore.suspend_workloads import find_database_clients, find_database_references
 from drkit.sources.volumes.volume_claims import NetworkVolume
 from drkit.steps.executor import ready_steps
-from drkit.steps.step_graph import PendingDataDetails, RestorePlan, ResumeDetails, parse_plan
+from drkit.steps.step import RestorePlan
+from drkit.target.infrastructure import resources_for_plan
 from tests.support.builders import source
-from tests.unit.restore.test_resolve_spec import (
-    MAIN,
-    REFERENCE,
-    config,
-    make_backup,
-    reference_sources,
-    resolve_restore,
-)
+from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore
+from tests.support.restore.step_runner import ETCD, MANIFESTS
 
 HCLOUD = NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
 NFS = NetworkVolume(name="pv", claim="shop/data", dynamic=False)
@@ -45,21 +38,9 @@ def plan(
         [*reference_sources(), *others, source("volumes/shop/data"), source("command/shop/db", details=details)]
     )
     topology = {**backup.topology, "volumes": [asdict(volume)], "hetzner": {"servers": [{"id": 1}]}}
-    resolved = resolve_restore(
-        replace(backup, topology=topology, provider_volumes=lambda: {"7": now} if now else {}), **options
-    )
-    spec = resolved.spec
-    return parse_plan(
-        RestorePlan(
-            "new",
-            build_cluster_steps(spec),
-            (),
-            resolved.warnings,
-            spec.mode,
-            request=spec.request,
-            skipped=resolved.skipped,
-        ).as_json()
-    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("drkit.providers.factory.list_hetzner_volumes", lambda *_: {"7": now} if now else {})
+        return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
 
 
 def before(restore: RestorePlan, step_id: str = "resume-workloads") -> set[str]:
@@ -68,10 +49,6 @@ def before(restore: RestorePlan, step_id: str = "resume-workloads") -> set[str]:
         if step.id in needed:
             needed.update(step.needs)
     return needed
-
-
-def pending(restore: RestorePlan) -> PendingDataDetails:
-    return next(step.details for step in restore.steps if isinstance(step.details, PendingDataDetails))
 
 
 def detached(restore: RestorePlan) -> tuple[int, ...]:
@@ -85,7 +62,7 @@ def test_surviving_volume_is_reattached_after_fencing_and_never_overwritten(mode
     restore = plan(mode=mode)
     assert before(restore) & {LOAD, DUMP, REATTACH} == {REATTACH}
     assert "fence" in before(restore, REATTACH)
-    assert (pending(restore).claims, pending(restore).replaced_volumes) == (frozenset({("shop", "data")}), ())
+    assert (restore.pending.claims, restore.pending.replaced_volumes) == ([Ref("shop", "data")], [])
     assert detached(restore) == (7,)
 
 
@@ -103,7 +80,7 @@ def test_backup_fills_a_new_volume_and_the_old_one_is_left_alone(options: dict[s
     restore = plan(**options)
     assert before(restore) & {LOAD, DUMP, REATTACH} == {LOAD, DUMP}
     assert before(restore, DUMP) & {LOAD, "fence"} == {LOAD}
-    assert (pending(restore).replaced_volumes, detached(restore)) == (("pv",), ())
+    assert (restore.pending.replaced_volumes, detached(restore)) == (["pv"], ())
 
 
 @pytest.mark.parametrize(
@@ -145,7 +122,7 @@ def test_clients_of_a_dumped_server_are_suspended() -> None:
         pod = {"spec": {"containers": [{"args": [f"mysql://{host}:3306"]}]}}
         return {"kind": "Deployment", "metadata": {"namespace": namespace, "name": "web"}, "spec": {"template": pod}}
 
-    references = find_database_references((), (), (), pending(plan(now=None)).services)
+    references = find_database_references((), (), (), map(str, plan(now=None).pending.services))
     clients = [client("shop", "sql"), client("blog", "sql"), client("admin", "sql.shop.svc")]
     assert {namespace for _, namespace, _ in find_database_clients(clients, references, (), ())} == {"shop", "admin"}
 
@@ -159,7 +136,7 @@ def test_resumed_restore_starts_no_workload_before_the_fence_is_repeated() -> No
     restore = plan(others=(dump("app", "sqlite"), dump("cache", "redis")))
     for interrupted in ("load-dump shop/cache", "load-dump shop/app", "resume-workloads"):
         done = before(restore, interrupted) - {"fence", interrupted}
-        assert [step.id for step in ready_steps(restore.steps, done, (), {})] == ["fence"]
+        assert [step.id for step in ready_steps(restore.steps, done, ())] == ["fence"]
 
 
 def test_application_starts_after_the_databases_that_it_may_use() -> None:
@@ -170,7 +147,7 @@ def test_application_starts_after_the_databases_that_it_may_use() -> None:
 
 def test_lost_claim_of_a_skipped_dump_counts_as_data_loss() -> None:
     restore = plan(others=(dump("mongo", "mongodb", "data", "local"),))
-    assert "shop/local" in restore.details_of("resume-workloads", ResumeDetails)[0].empty_volumes
+    assert "shop/local" in restore.losses[0]
 
 
 def test_rehearsal_does_not_wait_for_a_server_that_gets_no_volume() -> None:

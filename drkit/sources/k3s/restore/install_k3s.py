@@ -15,8 +15,7 @@ from pathlib import Path
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY
-from drkit.cluster.kube import fields, kubeconfig
-from drkit.cluster.kube.kubeconfig import ApiAccess
+from drkit.cluster.kube import fields
 from drkit.cluster.nodes.node import Node
 from drkit.common import process, tar
 from drkit.common.config.sections import K3sInstallation
@@ -26,7 +25,7 @@ from drkit.common.redaction import register_secret
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.node_replacement import KERNEL_PARAMETERS_PATH
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup
-from drkit.steps.step_graph import Role
+from drkit.steps.plan_contents import Role
 
 MARKER_PATH = "/etc/drkit/restore.json"
 """Records which restore owns the machine: ``{"restore": "<id>"}``."""
@@ -163,7 +162,8 @@ def _check_marker_result(node: Node, restore_id: str, result: process.Completed,
         raise TargetNotEmpty(
             f"{node.name} belongs to restore {parse_marker(result.stdout) or '(unknown)'} "
             f"({MARKER_PATH}), not to {restore_id}",
-            "continue that restore with --resume, or use a clean machine: --destroy deletes servers that drkit created;"
+            "continue that restore with --resume, or use a clean machine:"
+            " drkit teardown deletes servers that drkit created;"
             " reinstall your own servers yourself",
         )
 
@@ -256,22 +256,6 @@ def read_unit_log(node: Node, unit: str, since: str = "0") -> str:
     """Return a unit's last log lines, then its fatal errors; ``since`` is a Unix time on the node's clock."""
     argv = ["sh", "-c", _LOG_SCRIPT, "sh", unit, since]
     return process.tail(node.run(argv, deadline=_COMMAND_SECONDS).stdout.decode(errors="replace"))
-
-
-def read_admin_access(node: Node, path: str, server: str) -> ApiAccess:
-    """Read a server's admin kubeconfig without writing it to the local disk.
-
-    Args:
-        server: the URL of the API as seen from this machine.
-
-    Raises:
-        RestoreFailed: the kubeconfig does not exist.
-        ConfigurationError: the kubeconfig is invalid.
-    """
-    content = node.read(path)
-    if content is None:
-        raise RestoreFailed(f"{node.name}: {path} not found", "k3s server writes this file once its API is up")
-    return kubeconfig.parse_remote_kubeconfig(Path(path), content, server)
 
 
 def remove_skip_files(node: Node, settings: k3s.K3sSettings, text: bytes) -> None:

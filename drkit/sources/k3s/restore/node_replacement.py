@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
-from ipaddress import ip_address
 from typing import Any
 
 from drkit.cluster import k3s
@@ -16,7 +15,7 @@ from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
-from drkit.steps.step_graph import Role
+from drkit.target.machines import NewNode, ip_family
 
 PACKAGED_MANIFESTS = frozenset(
     f"{name}.yaml"
@@ -59,32 +58,6 @@ class OldNode:
 
 
 @dataclass(frozen=True)
-class NewNode:
-    """A provisioned machine that becomes a node of the new cluster.
-
-    Attributes:
-        internal: the addresses that other nodes use, one per IP family.
-        external: the public addresses, one per IP family. Without a private network they equal ``internal``.
-        interface: the interface that has the internal addresses, for ``flannel-iface``.
-        join: the address of the server to join; empty for the first server.
-        provider_id: the value of the Node's ``spec.providerID``.
-    """
-
-    name: str
-    role: Role
-    internal: tuple[str, ...]
-    external: tuple[str, ...] = ()
-    interface: str = ""
-    join: str = ""
-    provider_id: str = ""
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """All addresses, internal ones first."""
-        return tuple(dict.fromkeys((*self.internal, *self.external)))
-
-
-@dataclass(frozen=True)
 class RebuildSettings:
     """The settings shared by all nodes of a rebuilt cluster.
 
@@ -121,14 +94,6 @@ class RebuildSettings:
     def names(self) -> dict[str, str]:
         """A map from old to new node names."""
         return {old.name: machine.name for old, machine in self.pairs}
-
-
-def ip_family(address: str) -> int:
-    """Return 4 or 6, or 0 if the text is not an IP address."""
-    try:
-        return ip_address(address).version
-    except ValueError:
-        return 0
 
 
 def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, NodeFile]) -> OldNode:
@@ -273,7 +238,7 @@ def describe_skipped_files(old: OldNode, restored: Mapping[str, NodeFile]) -> li
     ]
     if not skipped:
         return []
-    return [f"not restored: {', '.join(sorted(skipped))} (drkit restore --only server-files --into DIR)"]
+    return [f"not restored: {', '.join(sorted(skipped))} (drkit extract --only server-files --into DIR)"]
 
 
 def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]) -> str:

@@ -1,36 +1,21 @@
-"""The plan actions that turn machines into nodes: install k3s, write files, restore the datastore, join."""
+"""The steps that turn machines into nodes: install k3s, restore the datastore, start and join."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
 
-from drkit.cluster import k3s
+from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.k3s import DatastoreType
-from drkit.cluster.kube.api import list_items
-from drkit.common.errors import RestoreFailed
+from drkit.cluster.kube.api import KubeApi, list_items
+from drkit.common.clock import format_timestamp
+from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
+from drkit.common.process import DeadlineExceeded
 from drkit.common.text_format import join_host_port
-from drkit.restore.context import RestoreContext, database_hosts, parse_cluster_name, planned_databases
-from drkit.restore.extract_files import output_name
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
-from drkit.sources.k3s import referenced_files
-from drkit.sources.k3s.cluster_topology import read_topology
-from drkit.sources.k3s.details import TOPOLOGY
-from drkit.sources.k3s.file_archive import NodeFile, read_node_files
+from drkit.common.values import Timestamp
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
-from drkit.sources.k3s.restore.cluster_api import AdminApi
-from drkit.sources.k3s.restore.node_replacement import (
-    SKIP_FILE_CONTENT,
-    NewNode,
-    OldNode,
-    RebuildSettings,
-    find_cluster_token,
-    find_old_node,
-)
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
+from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.restore_datastore import (
     DatastoreArchive,
     external_etcd_commands,
@@ -40,298 +25,254 @@ from drkit.sources.k3s.restore.restore_datastore import (
     start_all_components,
     start_api_only,
 )
-from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
-from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors, planned_nodes
+from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.postgres.restore import cnpg_recreate
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import NodeDetails, PendingDataDetails, RestorePlan
-from drkit.vault.points.archive_reader import open_checked
-from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
+from drkit.sources.postgres.restore.database_steps import pending_hosts, planned_databases
+from drkit.steps.extraction import archive_file_name
+from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.step_results import StepResult
+from drkit.target.admin_api import admin_api
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
 
-NODE_READY_SECONDS = 600.0
-"""Includes the time to pull the images of the network plugin."""
-
-DATASTORE = "datastore"
-_PARALLEL_READS = 4
-
-
-class NodeSetups:
-    """Reads the old nodes' files and derives each new node's configuration from them. Thread-safe.
-
-    The files contain secrets and are kept in memory only.
-
-    Args:
-        endpoint: the new endpoint of an external datastore; empty to keep the old one.
-    """
-
-    def __init__(
-        self,
-        plan: RestorePlan,
-        vaults: Mapping[str, Vault],
-        sources: Mapping[str, SourceEntry],
-        machines: TargetMachines,
-        *,
-        endpoint: str = "",
-    ) -> None:
-        self.endpoint = endpoint
-        self._planned = planned_nodes(plan, cluster_plan.FILES)
-        self._vaults, self._sources, self._machines = vaults, sources, machines
-        self._fresh = plan.mode == MANIFESTS
-        self._lock = threading.RLock()
-        self.topology: Mapping[str, Any] = {}
-        """The backed-up topology, available after the first call of ``old_nodes``."""
-        self._old_nodes: dict[str, OldNode] = {}
-        self._setups: dict[str, NodeSetup] = {}
-
-    def old_nodes(self) -> dict[str, OldNode]:
-        """Return the old node that each machine replaces, by machine name.
-
-        Raises:
-            VerificationFailed: an archive does not match its checksum.
-        """
-        with self._lock:
-            if not self._old_nodes:
-                with ThreadPoolExecutor(_PARALLEL_READS, "files") as pool:
-                    future = pool.submit(read_topology, self._vaults, self._sources.get(TOPOLOGY))
-                    sources = {planned.source for planned in self._planned.values() if planned.source}
-                    archives = dict(zip(sources, pool.map(self._read_archive, sources), strict=True))
-                self.topology = future.result()
-                self._old_nodes = {
-                    name: find_predecessor(planned, self.topology, archives) for name, planned in self._planned.items()
-                }
-            return self._old_nodes
-
-    def token(self) -> str:
-        """Return the token that decrypts the datastore's bootstrap data, or raise ``WrongKey``."""
-        old_nodes = self.old_nodes()
-        servers = [old_nodes[name] for name, planned in self._planned.items() if planned.role == SERVER]
-        return find_cluster_token(servers, self._sources[DATASTORE].details["bootstrap"])
-
-    def settings(self) -> k3s.K3sSettings:
-        """Return the k3s settings of the node that the first server replaces."""
-        return k3s.parse_settings(self.old_nodes()[self._machines.first].contents)
-
-    def missing_files(self) -> list[str]:
-        """Return a warning for each file that a node's settings refer to but that was not backed up."""
-        warnings = []
-        for name, old in self.old_nodes().items():
-            unit = install_k3s.UNITS[self._planned[name].role]
-            missing = referenced_files.find_referenced_files(old.contents, unit).missing
-            warnings += [referenced_files.missing_file_warning(old.name, reference.path) for reference in missing]
-        return warnings
-
-    def for_node(self, name: str, call: StepCall) -> NodeSetup:
-        """Return a machine's configuration. The ``server`` and ``mark`` steps of all machines must be done.
-
-        Raises:
-            SourceFailed: the old node's files cannot be parsed.
-        """
-        with self._lock:
-            if name not in self._setups:
-                rebuild = self._rebuild_settings(call)
-                self._setups[name] = rewrite_node_config(
-                    self.old_nodes()[name], self._machines.machine(name, call), rebuild
-                )
-            return self._setups[name]
-
-    def cni_comes_from_manifests(self, call: StepCall) -> bool:
-        """Return whether the pod network is only installed with the manifests, after all nodes have joined."""
-        return self._fresh and not self.for_node(self._machines.first, call).flannel
-
-    def _rebuild_settings(self, call: StepCall) -> RebuildSettings:
-        new_nodes = {name: self._machines.machine(name, call) for name in self._planned}
-        pairs = pair_nodes(self._planned, self.old_nodes(), new_nodes)
-        if self._fresh:
-            token = install_k3s.ensure_new_token(self._machines.node(self._machines.first, call))
-            return RebuildSettings(pairs, etcd=self._uses_embedded_etcd(), token=token, fresh=True)
-        kind = self._sources[DATASTORE].details["datastore"]
-        return RebuildSettings(pairs, etcd=kind == "embedded-etcd", token=self.token(), endpoint=self.endpoint)
-
-    def _uses_embedded_etcd(self) -> bool:
-        servers = sum(planned.role == SERVER for planned in self._planned.values())
-        original = self.settings()
-        return servers > 1 or original.cluster_init or bool(original.server)
-
-    def _read_archive(self, name: str) -> dict[str, NodeFile]:
-        source = self._sources[name]
-        with open_checked(self._vaults[source.vault], source) as reader:
-            return read_node_files(reader)
+_DATASTORE_TITLES = {
+    DatastoreType.EMBEDDED_ETCD: "upload and verify the snapshot, then reset etcd to it",
+    DatastoreType.SQLITE: "upload and verify the SQLite database",
+    DatastoreType.POSTGRESQL: "load the dump into the external PostgreSQL",
+    DatastoreType.EXTERNAL_ETCD: "stop and show how to restore the external etcd manually",
+}
 
 
-class NodeSteps:
-    """The actions that set up and start the nodes."""
+class MarkMachine(MachineStep):
+    """Keeps a restore from overwriting a machine that is in use."""
 
-    def __init__(
-        self, context: RestoreContext, machines: TargetMachines, setups: NodeSetups, admin_api: AdminApi
-    ) -> None:
-        self._context, self._machines, self._setups, self._admin_api = context, machines, setups, admin_api
+    action = "mark"
+    title = "claim the machine for this restore; fails if k3s has run on it"
+    category = StepCategory.MACHINES
 
-    def actions(self) -> dict[str, StepAction]:
-        """Return the actions by name."""
-        return {
-            cluster_plan.K3S: StepAction(self._install_k3s),
-            cluster_plan.FILES: StepAction(self._write_files),
-            cluster_plan.DATASTORE: StepAction(self._restore_datastore),
-            cluster_plan.FIRST_START: StepAction(self._first_start),
-            cluster_plan.REMOVE_STALE_OBJECTS: StepAction(self._remove_stale_objects),
-            cluster_plan.START: StepAction(self._start),
-            cluster_plan.JOIN: StepAction(self._join),
-            cluster_plan.LABELS: StepAction(self._set_labels),
-            cluster_plan.RESUME_WORKLOADS: StepAction(self._resume_workloads),
-        }
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Check that existing hosts are reachable and unused, and have no incompatible k3s."""
+        if context.target.creates_servers:
+            return
+        infrastructure, machines = context.shared(Infrastructure), context.shared(TargetMachines)
+        for step in context.plan.steps_of(InstallK3s):
+            node = machines.connect(step.machine.name, infrastructure.ensure_server(step.machine.name))
+            try:
+                install_k3s.require_unclaimed(node, context.restore_id)
+                install_k3s.check_k3s_version(node, step.machine.role, step.version)
+            except (NodeUnreachable, DeadlineExceeded) as error:
+                hint = error.hint if isinstance(error, NodeUnreachable) else ""
+                raise PreflightFailed(f"{error}; nothing was changed", hint) from error
 
-    def _install_k3s(self, call: StepCall) -> None:
-        details = call.step.details_as(NodeDetails)
-        source = self._context.config.targets[self._context.plan.target].k3s
-        install_k3s.ensure_k3s(self._machines.node(details.name, call), details.role, details.version, source)
+    def run(self, call: StepCall) -> None:
+        install_k3s.write_marker(self.node(call), call.context.restore_id)
 
-    def _write_files(self, call: StepCall) -> None:
-        name = call.step.details_as(NodeDetails).name
-        setup = self._setups.for_node(name, call)
-        install_k3s.write_node_files(self._machines.node(name, call), setup)
-        for message in setup.notes:
-            call.note(message)
 
-    def _restore_datastore(self, call: StepCall) -> None:
-        name = call.step.details_as(NodeDetails).name
-        node, settings = self._machines.node(name, call), self._setups.for_node(name, call).settings
+class InstallK3s(MachineStep):
+    """``version`` is empty if the backup does not record it."""
+
+    action = "k3s"
+
+    version: str
+
+    def describe(self) -> str:
+        return f"install k3s {self.version or 'of the same version'} without starting it"
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        install_k3s.require_install_files(context.plan.target, context.target.k3s)
+
+    def run(self, call: StepCall) -> None:
+        install_k3s.ensure_k3s(self.node(call), self.machine.role, self.version, call.context.target.k3s)
+
+
+class RestoreDatastore(MachineStep):
+    """Runs on the first server, before k3s has started there."""
+
+    action = "datastore"
+    loads_source = True
+
+    source: str = DATASTORE
+    datastore: DatastoreType
+
+    def describe(self) -> str:
+        return _DATASTORE_TITLES[self.datastore]
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        context.shared(NodeSetups).token()
+        if context.plan.steps_of(cls)[0].datastore is DatastoreType.EXTERNAL_ETCD:
+            commands = _external_etcd_hint(context)
+            context.reporter.warn(f"the restore will stop and ask you to run these commands:\n{commands}")
+
+    def run(self, call: StepCall) -> None:
+        context, node, settings = call.context, self.node(call), self.setup(call).settings
         if call.is_retry and settings.endpoint:
             # The user may have changed datastore_endpoint since the files were written. No k3s has started yet.
-            for machine in self._machines.planned:
-                if f"{cluster_plan.FILES} {machine}" in call.results:
-                    install_k3s.write_node_files(
-                        self._machines.node(machine, call), self._setups.for_node(machine, call)
-                    )
-        source = self._context.sources[DATASTORE]
-        archive = DatastoreArchive(self._context.vaults[source.vault], source)
-        match DatastoreType(source.details["datastore"]):
+            for files in context.plan.steps_of(WriteNodeFiles):
+                if files.id in context.results:
+                    install_k3s.write_node_files(files.node(call), files.setup(call))
+        archive = DatastoreArchive(call.vault, call.source)
+        match self.datastore:
             case DatastoreType.EMBEDDED_ETCD:
-                restore_etcd(node, settings, archive, call.restore, token=self._setups.token())
+                restore_etcd(node, settings, archive, context.restore_id, token=context.shared(NodeSetups).token())
             case DatastoreType.SQLITE:
-                restore_sqlite(node, settings, archive, call.restore)
+                restore_sqlite(node, settings, archive, context.restore_id)
             case DatastoreType.POSTGRESQL:
-                bin_dirs = tuple(self._context.config.postgresql.bin_dirs)
-                restore_postgresql(node, settings, archive, call.restore, bin_dirs)
+                bin_dirs = tuple(context.config.postgresql.bin_dirs)
+                restore_postgresql(node, settings, archive, context.restore_id, bin_dirs)
             case DatastoreType.EXTERNAL_ETCD:
                 # By resuming, the user confirms that etcd has been restored.
                 if not call.is_retry:
-                    raise RestoreFailed(
-                        "an external etcd must be restored manually", external_etcd_hint(self._context, self._setups)
-                    )
-        install_k3s.write_user_credentials(node, self._setups.for_node(name, call))
+                    raise RestoreFailed("an external etcd must be restored manually", _external_etcd_hint(context))
+        install_k3s.write_user_credentials(node, self.setup(call))
 
-    def _first_start(self, call: StepCall) -> None:
-        name = self._machines.first
-        start_api_only(self._machines.node(name, call), self._setups.for_node(name, call).settings)
 
-    def _remove_stale_objects(self, call: StepCall) -> None:
-        """Suspend workloads before deleting the CloudNativePG Clusters, which identify the database clients."""
-        if call.is_retry:
-            self._first_start(call)  # k3s is not enabled yet, so it is down if the server has rebooted
-        api, pending = self._admin_api.api(call), call.step.details_as(PendingDataDetails)
-        cnpg_clusters = [parse_cluster_name(name) for name in pending.clusters]
-        backup_time = self._context.sources[DATASTORE].ended
-        assert backup_time is not None  # noqa: S101 - only a summary omits it
-        cluster_api.require_restored_datastore(api, backup_time)
-        claims = list_items(api, stale_objects.CLAIMS.path)
-        cnpg_claims = frozenset(
-            claim for postgres in cnpg_clusters for claim in cnpg_recreate.find_cluster_claims(postgres, claims)
-        )
-        request = stale_objects.CleanupRequest(
-            restore=call.restore,
-            backup_time=backup_time,
-            ignored_claims=cnpg_claims,
-            hosts=(*database_hosts(self._context), *pending.services),
-            replaced_volumes=frozenset(pending.replaced_volumes),
-            nodes=frozenset(self._machines.machine(name, call).name for name in self._machines.planned),
-            restored_claims=pending.claims,
-            successors=node_successors(self._machines, call),
-        )
+def _external_etcd_hint(context: RestoreContext) -> str:
+    setups = context.shared(NodeSetups)
+    settings = setups.settings()
+    settings = replace(settings, endpoint=setups.endpoint or settings.endpoint)
+    commands = external_etcd_commands(settings, f"DIR/{archive_file_name(context.sources[DATASTORE])}")
+    return f"drkit extract --point {context.plan.point_of(DATASTORE)} --only datastore --into DIR\n{commands}"
+
+
+class StartApi(MachineStep):
+    """Lets the next step change the restored objects before any controller acts on them."""
+
+    action = "first-start"
+    title = "start only the API server, without scheduler, controller manager and kubelet"
+
+    def run(self, call: StepCall) -> None:
+        start_api_only(self.node(call), self.setup(call).settings)
+
+
+class RemoveStaleObjects(Step):
+    """Suspends workloads before it deletes the CloudNativePG Clusters, which identify the database clients."""
+
+    action = "remove-stale-objects"
+    title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
+    category = StepCategory.CLUSTER
+
+    def run(self, call: StepCall) -> None:
+        context = call.context
+        if call.is_retry:  # k3s is not enabled yet, so it is down if the server has rebooted
+            StartApi(machine=context.plan.machines[0]).run(call)
+        api = admin_api(call)
+        request = _cleanup_request(api, context)
+        cluster_api.require_restored_datastore(api, request.backup_time)
         cleanup = cluster_api.remove_stale_objects(api, request)
         for volume in cleanup.lost:
-            if (volume.namespace, volume.claim) in pending.claims:
-                continue
-            users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
-            call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
+            if (volume.namespace, volume.claim) not in request.restored_claims:
+                users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
+                call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
         for message in cleanup.warnings:
             call.warn(message)
-        for postgres in cnpg_clusters:
-            databases = planned_databases(self._context, postgres)
-            for warning in cnpg_recreate.remove_old_cluster(api, postgres, databases, call.restore):
-                call.warn(f"{postgres}: {warning}")
+        for cluster in context.plan.pending.clusters:
+            databases = planned_databases(context, cluster)
+            for warning in cnpg_recreate.remove_old_cluster(
+                api, PostgresCluster(*cluster), databases, context.restore_id
+            ):
+                call.warn(f"{cluster}: {warning}")
 
-    def _start(self, call: StepCall) -> None:
-        name = call.step.details_as(NodeDetails).name
-        start_all_components(self._machines.node(name, call), self._setups.for_node(name, call).settings)
 
-    def _join(self, call: StepCall) -> None:
-        name = call.step.details_as(NodeDetails).name
-        install_k3s.enable_k3s(self._machines.node(name, call), call.step.details_as(NodeDetails).role)
-        self._wait_for_nodes(call, [self._machines.machine(name, call).name])
+def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
+    pending, machines = context.plan.pending, context.shared(TargetMachines)
+    claims = list_items(api, stale_objects.CLAIMS.path)
+    cnpg_claims = (cnpg_recreate.find_cluster_claims(PostgresCluster(*cluster), claims) for cluster in pending.clusters)
+    backup_time = context.sources[DATASTORE].ended
+    assert backup_time is not None  # noqa: S101 - only a summary omits it
+    return CleanupRequest(
+        restore=context.restore_id,
+        backup_time=backup_time,
+        ignored_claims=frozenset().union(*cnpg_claims),
+        hosts=pending_hosts(context),
+        replaced_volumes=frozenset(pending.replaced_volumes),
+        nodes=frozenset(machines.node_names().values()),
+        restored_claims=frozenset(pending.claims),
+        successors=machines.successors(),
+    )
 
-    def _set_labels(self, call: StepCall) -> None:
-        api = self._admin_api.api(call)
-        nodes = {name: self._machines.machine(name, call).name for name in self._machines.planned}
-        self._wait_for_nodes(call, nodes.values())
+
+class StartServer(MachineStep):
+    """Starts the first server for good."""
+
+    action = "start"
+    title = "restart k3s with all components"
+    starts_pods = True
+
+    fresh: bool = False
+
+    def describe(self) -> str:
+        return "start k3s with a fresh identity" if self.fresh else self.title
+
+    def run(self, call: StepCall) -> None:
+        start_all_components(self.node(call), self.setup(call).settings)
+
+
+class JoinCluster(MachineStep):
+    """Starts any machine but the first server."""
+
+    action = "join"
+    title = "join the cluster with the node's labels and taints; wait until Ready"
+
+    def run(self, call: StepCall) -> None:
+        install_k3s.enable_k3s(self.node(call), self.machine.role)
+        _wait_for_nodes(call, [call.context.shared(TargetMachines).machine(self.machine.name).name])
+
+
+class LabelNodes(Step):
+    """Also tells the user where the new kubeconfig is."""
+
+    action = "labels"
+    title = "restore labels and taints that only the API can set"
+    category = StepCategory.CLUSTER
+
+    def run(self, call: StepCall) -> None:
+        machines, setups = call.context.shared(TargetMachines), call.context.shared(NodeSetups)
+        nodes, first = machines.node_names(), machines.first
+        _wait_for_nodes(call, nodes.values())
         for name, node in nodes.items():
-            cluster_api.set_labels(api, node, self._setups.for_node(name, call).labels)
-        first = self._machines.first
-        setup = self._setups.for_node(first, call)
-        url = f"https://{join_host_port(self._machines.server(first, call).address, setup.settings.api_port)}"
+            cluster_api.set_labels(admin_api(call), node, setups.for_node(name).labels)
+        setup = setups.for_node(first)
+        url = f"https://{join_host_port(machines.created[first].server.address, setup.settings.api_port)}"
         call.note(
             f"the new kubeconfig is {setup.kubeconfig} on {nodes[first]}; from other machines, use the server {url}"
         )
 
-    def _wait_for_nodes(self, call: StepCall, nodes: Iterable[str]) -> None:
-        network = not self._setups.cni_comes_from_manifests(call)
-        cluster_api.wait_for_nodes(self._admin_api.api(call), nodes, NODE_READY_SECONDS, network=network)
 
-    def _resume_workloads(self, call: StepCall) -> dict[str, Any]:
-        resumed, refused = cluster_api.resume_workloads(self._admin_api.api(call))
+def _wait_for_nodes(call: StepCall, nodes: Iterable[str]) -> None:
+    network = not call.context.shared(NodeSetups).cni_comes_from_manifests()
+    cluster_api.wait_for_nodes(admin_api(call), nodes, cluster_api.NODE_READY_SECONDS, network=network)
+
+
+class ResumedWorkloads(StepResult):
+    """The workloads that were suspended."""
+
+    resumed: list[str]
+
+
+class ResumeWorkloads(Step):
+    """Also lets k3s apply the user's manifest files again."""
+
+    action = "resume-workloads"
+    title = "resume suspended applications, poolers and CronJobs"
+    category = StepCategory.OBJECTS
+
+    rehearsal_expires: Timestamp | None = None
+
+    def describe(self) -> str:
+        if self.rehearsal_expires is None:
+            return self.title
+        expires = format_timestamp(self.rehearsal_expires)
+        return f"resume applications and poolers, but not CronJobs; the rehearsal expires at {expires}"
+
+    def run(self, call: StepCall) -> ResumedWorkloads:
+        resumed, refused = cluster_api.resume_workloads(admin_api(call))
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
-        if self._context.plan.request.is_rehearsal:
+        for files in call.context.plan.steps_of(WriteNodeFiles):
             # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
-            return {"resumed": resumed}
-        for name, planned in self._machines.planned.items():
-            if planned.role == SERVER:
-                install_k3s.remove_skip_files(
-                    self._machines.node(name, call), self._setups.for_node(name, call).settings, SKIP_FILE_CONTENT
-                )
-        return {"resumed": resumed}
-
-
-def external_etcd_hint(context: RestoreContext, setups: NodeSetups) -> str:
-    """Return the commands that extract the plan's snapshot and restore an external etcd from it."""
-    point = next(planned.point for planned in context.plan.sources if planned.source == DATASTORE)
-    settings = setups.settings()
-    settings = replace(settings, endpoint=setups.endpoint or settings.endpoint)
-    commands = external_etcd_commands(settings, f"DIR/{output_name(context.sources[DATASTORE])}")
-    return f"drkit restore --point {point} --only datastore --into DIR\n{commands}"
-
-
-def find_predecessor(
-    planned: NodeDetails, topology: Mapping[str, Any], archives: Mapping[str, Mapping[str, NodeFile]]
-) -> OldNode:
-    """Return the old node that a machine replaces or, for an additional machine, its template.
-
-    Args:
-        planned: the details of the machine's ``files`` step.
-        archives: the backed-up files, by source name.
-    """
-    source, node = planned.source, planned.node
-    files = archives.get(source, {})
-    if node:
-        return find_old_node(topology, node, files)
-    template = find_old_node(topology, source.partition("/")[2], files)
-    return OldNode(planned.name, internal=template.internal, external=template.external, files=files)
-
-
-def pair_nodes(
-    planned: Mapping[str, NodeDetails], old_nodes: Mapping[str, OldNode], new_nodes: Mapping[str, NewNode]
-) -> tuple[tuple[OldNode, NewNode], ...]:
-    """Pair each old node with its replacement."""
-    # Additional machines come first, so that their template's addresses end up mapped to its real replacement.
-    order = sorted(planned, key=lambda name: bool(planned[name].node))
-    return tuple((old_nodes[name], new_nodes[name]) for name in order)
+            if files.machine.role == "server" and not self.rehearsal_expires:
+                install_k3s.remove_skip_files(files.node(call), files.setup(call).settings, SKIP_FILE_CONTENT)
+        return ResumedWorkloads(resumed=resumed)

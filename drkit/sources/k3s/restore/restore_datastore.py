@@ -242,7 +242,7 @@ def external_etcd_commands(settings: K3sSettings, snapshot: str) -> str:
     """Return instructions for restoring an external etcd, which drkit does not do itself.
 
     Args:
-        snapshot: the path of the extracted snapshot (``drkit restore --only datastore --into DIR``).
+        snapshot: the path of the extracted snapshot (``drkit extract --only datastore --into DIR``).
     """
     endpoints = [endpoint.strip() for endpoint in settings.endpoint.split(",") if endpoint.strip()]
     hosts = [endpoint.partition("//")[2].rpartition(":")[0] for endpoint in endpoints]

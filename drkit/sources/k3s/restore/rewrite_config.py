@@ -17,15 +17,14 @@ from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, as_list
 from drkit.sources.k3s.restore.node_replacement import (
-    NewNode,
     OldNode,
     RebuildSettings,
     address_replacer,
     describe_skipped_files,
     inherited_files,
-    ip_family,
     is_stale_token,
 )
+from drkit.target.machines import NewNode, ip_family
 
 _SECRET_KEYS = frozenset(
     {"token", "agent-token", "datastore-endpoint", "vpn-auth", "etcd-s3-access-key", "etcd-s3-secret-key"}

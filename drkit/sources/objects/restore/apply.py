@@ -16,6 +16,7 @@ from typing import Final
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.common.waiting import poll_with_backoff
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS
 from drkit.sources.objects.apply_order import ApplyPhase, backend_namespaces, can_be_operator
 from drkit.sources.objects.restore import apply_object, owners, readiness
@@ -27,7 +28,6 @@ from drkit.sources.objects.restore.apply_object import (
     ObjectApplier,
 )
 from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
-from drkit.sources.objects.restore.readiness import PollBackoff
 
 Transform = Callable[[Object], Object | None]
 Progress = Callable[[int, int], None]
@@ -154,13 +154,14 @@ class _ApplyRun:
                     self._api.patch(restriction.path, reinstate)
 
     def _retry(self, entries: Sequence[ObjectEntry]) -> None:
-        backoff = PollBackoff(_EXEMPTION_SECONDS)
-        while entries and not backoff.has_expired():
-            backoff.wait()
-            for entry, result in apply_with_retries(entries, self._apply_entry, 0, lambda: None).done.items():
+        def apply_again() -> list[ObjectEntry]:
+            failed = [entry for entry in entries if entry in self._failed]
+            for entry, result in apply_with_retries(failed, self._apply_entry, 0, lambda: None).done.items():
                 self._results[entry] = result
                 del self._failed[entry]
-            entries = [entry for entry in entries if entry in self._failed]
+            return [entry for entry in failed if entry in self._failed]
+
+        poll_with_backoff(apply_again, seconds=_EXEMPTION_SECONDS)
 
     def apply_default_resources(self) -> None:
         """Create the LimitRanges with only their defaults, so that new pods get the default resources."""
@@ -343,21 +344,18 @@ def apply_with_retries(
     Raises:
         KubeUnreachable: the API server stayed unreachable.
     """
-    total = ApplyRound(apply_entry, on_finished)
-    backoff = PollBackoff(stall_seconds)
-    while entries:
-        current = ApplyRound(apply_entry, on_finished)
-        remaining = current.run(entries)
-        total.done |= current.done
-        total.failed |= current.failed
-        if len(remaining) < len(entries):
-            backoff.reset()
-        elif backoff.has_expired():
-            if current.outage is not None:
-                raise current.outage
-            total.failed |= current.retryable
-            return total
-        entries = remaining
-        if entries:
-            backoff.wait()
+    total = last = ApplyRound(apply_entry, on_finished)
+
+    def run_round() -> Sequence[ObjectEntry]:
+        nonlocal entries, last
+        last = ApplyRound(apply_entry, on_finished)
+        entries = last.run(entries)
+        total.done |= last.done
+        total.failed |= last.failed
+        return entries
+
+    if entries and poll_with_backoff(run_round, seconds=stall_seconds, items=len(entries)):
+        if last.outage is not None:
+            raise last.outage
+        total.failed |= last.retryable
     return total

@@ -22,18 +22,15 @@ import io
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
-from datetime import datetime
 from typing import Any, Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, get_if_exists
+from drkit.cluster.kube.api import DRKIT_LABELS, Object
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.common import safe_yaml
-from drkit.common.errors import TargetNotEmpty
-from drkit.providers.provider import REMOVED, ResourceResult
 from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.restore.suspend_workloads import (
     DEFERRED_CONTROLLERS,
@@ -42,11 +39,6 @@ from drkit.sources.objects.restore.suspend_workloads import (
     list_containers,
     matches_name,
 )
-
-REHEARSAL_LABEL: Final = "drkit.dev/rehearsal"
-"""Holds the restore id. A namespace with this label is deleted when it expires."""
-EXPIRES_LABEL: Final = "drkit.dev/expires"
-"""Holds the expiry as Unix time, because label values cannot contain colons."""
 
 _ISSUERS: Final = frozenset({"Issuer", "ClusterIssuer"})
 _ACME_GROUP: Final = "acme.cert-manager.io"
@@ -82,7 +74,6 @@ Source: github.com/hetznercloud/csi-driver, docs/kubernetes/explanation/volume-l
 _LOCAL_VOLUME_SOURCES: Final = frozenset({"local", "hostPath"})
 _CNPG_BACKUP_FIELDS: Final = ("backup", "plugins")
 
-_NAMESPACES = "/api/v1/namespaces"
 
 _NAMESPACE_FIELD: Final = re.compile(r"namespace\Z|.*(Namespace|-namespace)\Z")
 _NAMESPACE_LIST_FIELD: Final = re.compile(r"(namespaces|matchNames|.*Namespaces)\Z")
@@ -205,24 +196,6 @@ def _secrets_in(value: Any) -> Iterator[str]:
             yield from _secrets_in(child)
 
 
-def namespace_labels(restore_id: str, expires: datetime) -> dict[str, str]:
-    """Return the labels of a rehearsal's namespaces."""
-    return {REHEARSAL_LABEL: restore_id, EXPIRES_LABEL: f"{expires.timestamp():.0f}"}
-
-
-def expired_namespaces(namespaces: Iterable[Object], now: datetime) -> tuple[Object, ...]:
-    """Return the expired rehearsal namespaces that are not already terminating."""
-    return tuple(namespace for namespace in namespaces if _is_expired(namespace, now))
-
-
-def _is_expired(namespace: Object, now: datetime) -> bool:
-    metadata = namespace["metadata"]
-    labels = metadata.get("labels") or {}
-    expires = labels.get(EXPIRES_LABEL, "")
-    is_rehearsal = bool(labels.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
-    return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
-
-
 def _spec(obj: Object) -> Object:
     return fields.mapping(obj, "spec")
 
@@ -277,34 +250,6 @@ def _remove_resolvers(values: Any) -> bool:
             changed += [key] if len(remaining) < len(arguments) else []
             values[key] = remaining
     return bool(changed)
-
-
-def create_namespaces(api: KubeApi, names: Iterable[str], labels: Mapping[str, str]) -> None:
-    """Create a rehearsal's namespaces, reusing those of an earlier attempt.
-
-    Raises:
-        TargetNotEmpty: a namespace exists and was not created by this rehearsal.
-    """
-    for name in names:
-        path = f"{_NAMESPACES}/{name}"
-        existing = get_if_exists(api, path)
-        if existing is not None and fields.labels(existing).get(REHEARSAL_LABEL) != labels[REHEARSAL_LABEL]:
-            raise TargetNotEmpty(
-                f"namespace {name} exists and was not created by this rehearsal",
-                "choose another name: --namespace OLD=NEW",
-            )
-        obj = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": dict(labels)}}
-        api.apply(path, obj, dry_run=False)
-
-
-def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
-    """Delete the expired rehearsal namespaces with all their contents."""
-    namespaces = [namespace for page in api.pages(_NAMESPACES, selector=REHEARSAL_LABEL) for namespace in page["items"]]
-    for namespace in expired_namespaces(namespaces, now):
-        name = namespace["metadata"]["name"]
-        # The uid protects a newer namespace with the same name.
-        if api.delete(f"{_NAMESPACES}/{name}", uid=namespace["metadata"]["uid"]):
-            yield ResourceResult("namespace", name, REMOVED)
 
 
 NamespaceMap = Mapping[str, str]

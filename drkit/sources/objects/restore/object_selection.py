@@ -314,7 +314,7 @@ def _check_matches(selector: ObjectSelector, kinds: set[Resource], suggestions: 
             f"the recovery point has no {selector}",
             f"did you mean {', or '.join(suggestions[:_MAX_SUGGESTIONS])}?"
             if suggestions
-            else "inspect its contents: drkit restore --into DIR",
+            else "inspect its contents: drkit extract --into DIR",
         )
     if selector.kind and len(kinds) > 1:
         choices = ", ".join(sorted(f"{kind.plural}.{kind.group}" if kind.group else kind.plural for kind in kinds))

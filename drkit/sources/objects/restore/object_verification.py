@@ -27,8 +27,6 @@ from drkit.cluster.kube.restorable import (
 )
 from drkit.common.errors import KubeRefused
 from drkit.common.text_format import join_truncated
-from drkit.restore.context import RestoreContext
-from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.sources.objects import export
 from drkit.sources.objects.export import kind_directory
 from drkit.sources.objects.partial_manifests import unreadable_kinds
@@ -43,7 +41,8 @@ from drkit.sources.objects.restore.object_selection import (
     SpooledObjects,
     managed_reason,
 )
-from drkit.steps.executor import StepCall
+from drkit.steps.request import RestoreMode
+from drkit.steps.step import RestoreContext, StepCall
 from drkit.vault.points.descriptor import SourceEntry
 
 _SHORT_LIVED_KINDS: Final = frozenset(
@@ -354,7 +353,6 @@ def find_missing(objects: SpooledObjects, comparison: ObjectVerification) -> lis
 
 def report_comparison(
     call: StepCall,
-    context: RestoreContext,
     objects: SpooledObjects,
     comparison: ObjectVerification,
     refused: Mapping[ObjectEntry, str],
@@ -362,8 +360,8 @@ def report_comparison(
     """Make the step partial if objects are refused or missing, and warn about each unexplained difference."""
     missing = dict.fromkeys(find_missing(objects, comparison), "not found in the restored cluster")
     for entry, reason in {**missing, **refused}.items():
-        call.partial(str(entry), reason=reason, retry=_retry_command(context, entry))
-    rebuilt = context.plan.mode == MANIFESTS and not context.plan.request.namespaces
+        call.partial(str(entry), reason=reason, retry=_retry_command(call.context, entry))
+    rebuilt = call.context.plan.mode is RestoreMode.MANIFESTS and not call.context.request.namespaces
     explained: Counter[str] = Counter()
     for result in comparison.kinds:
         explained.update(result.explained)
@@ -388,6 +386,6 @@ def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     plan = context.plan
     if plan.request.is_rehearsal or plan.request.namespaces:
         return "fix the cause and repeat the restore"
-    point = next((source.point for source in plan.sources if source.source == MANIFESTS_SOURCE), "latest")
-    accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--accept-incomplete"]
+    point = plan.point_of(MANIFESTS_SOURCE)
+    accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--accept-data-loss"]
     return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector, *accept])

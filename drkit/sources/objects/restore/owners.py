@@ -9,15 +9,14 @@ Secrets or deleting them with the owner.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists
-from drkit.common import process
 from drkit.common.errors import KubeRefused
+from drkit.common.waiting import poll
 
 FORMER_OWNERS: Final = "drkit.dev/former-owners"
 """Annotation with the references that a restore removed from a live object, as JSON, while it recreates the owner."""
@@ -81,24 +80,25 @@ def restore_owner_references(api: KubeApi, dependents: Sequence[Dependent], *, s
     if not dependents:
         return []
     kinds = {(kind.group, kind.kind): kind for kind in api.discover().resources}
-    deadline, unresolved = time.monotonic() + seconds, []
-    while dependents:
-        pending = []
-        for dependent in dependents:
-            try:
-                problem = _restore_one(api, kinds, dependent)
-            except KubeRefused as error:
-                problem = _Problem(reason=error.reason, transient=api_errors.is_transient(error))
-            except ValueError:
-                problem = _Problem(reason="invalid name", transient=False)
-            if problem and problem.transient and time.monotonic() < deadline:
-                pending.append(dependent)
-            elif problem:
-                unresolved.append(f"{dependent} ({problem.reason})")
-        if pending:
-            process.pause(_POLL_SECONDS)
-        dependents = pending
-    return unresolved
+    problems: dict[int, _Problem | None] = {}
+    pending = list(range(len(dependents)))
+
+    def restore_pending() -> bool:
+        problems.update({index: _try_restore(api, kinds, dependents[index]) for index in pending})
+        pending[:] = [index for index, problem in problems.items() if problem and problem.transient]
+        return not pending
+
+    poll(restore_pending, seconds=seconds, interval=_POLL_SECONDS)
+    return [f"{dependents[index]} ({problem.reason})" for index, problem in problems.items() if problem]
+
+
+def _try_restore(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:
+    try:
+        return _restore_one(api, kinds, dependent)
+    except KubeRefused as error:
+        return _Problem(reason=error.reason, transient=api_errors.is_transient(error))
+    except ValueError:
+        return _Problem(reason="invalid name", transient=False)
 
 
 def _restore_one(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], dependent: Dependent) -> _Problem | None:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, get_if_exists, list_if_served
-from drkit.common import process
+from drkit.common.waiting import poll_with_backoff
 from drkit.sources.objects.restore.object_selection import (
     ADDONS,
     CHARTS,
@@ -19,8 +18,6 @@ from drkit.sources.objects.restore.object_selection import (
 
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"
-_FIRST_PAUSE_SECONDS: Final = 0.1
-_MAX_PAUSE_SECONDS: Final = 5.0
 
 
 def read_k3s_components(api: KubeApi) -> K3sComponents:
@@ -32,23 +29,17 @@ def read_k3s_components(api: KubeApi) -> K3sComponents:
 
 def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_seconds: float) -> dict[ObjectEntry, str]:
     """Wait until the CRDs are established and discoverable. Return the reason for each one that is not."""
-    backoff = PollBackoff(stall_seconds)
-    previous_count = -1
-    while True:
+
+    def find_pending() -> dict[ObjectEntry, str]:
         live = {obj["metadata"]["name"]: obj for obj in list_if_served(api, _DEFINITIONS)} if entries else {}
         pending = {entry: reason for entry in entries if (reason := unestablished_reason(live.get(entry.name)))}
         if not pending:
             kinds = {entry: kind for entry in entries if (kind := served_resource(live[entry.name]))}
             served = _served_resources(api.discover()) if kinds else set()
             pending = {entry: "not served yet" for entry, kind in kinds.items() if kind not in served}
-        if not pending:
-            return {}
-        if len(pending) != previous_count:
-            backoff.reset()
-        elif backoff.has_expired():
-            return pending
-        previous_count = len(pending)
-        backoff.wait()
+        return pending
+
+    return poll_with_backoff(find_pending, seconds=stall_seconds, items=len(entries))
 
 
 def find_unserved(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
@@ -83,23 +74,25 @@ def find_without_namespace(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict
 
 def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: float) -> dict[ObjectEntry, str]:
     """Wait until the workloads are ready. Return the reason for each one that timed out."""
-    backoff = PollBackoff(seconds)
-    waiting = list(entries)
-    while waiting:
-        unready = {entry: reason for entry in waiting if (reason := _operator_problem(get_if_exists(api, entry.path)))}
-        if not unready or backoff.has_expired():
-            return unready
-        waiting = list(unready)
-        backoff.wait()
-    return {}
+    unready = dict.fromkeys(entries, "")
+
+    def check_again() -> dict[ObjectEntry, str]:
+        nonlocal unready
+        unready = {entry: reason for entry in unready if (reason := _operator_problem(get_if_exists(api, entry.path)))}
+        return unready
+
+    return poll_with_backoff(check_again, seconds=seconds)
 
 
 def wait_for_controllers(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
     """Wait at most ``seconds`` until pods are created and claims are bound. A limit can forbid both."""
-    backoff = PollBackoff(seconds)
-    for namespace in namespaces:
-        while not backoff.has_expired() and _has_pending_work(api, namespace):
-            backoff.wait()
+    busy = list(namespaces)
+
+    def check_again() -> list[str]:
+        busy[:] = [namespace for namespace in busy if _has_pending_work(api, namespace)]
+        return busy
+
+    poll_with_backoff(check_again, seconds=seconds)
 
 
 def _has_pending_work(api: KubeApi, namespace: str) -> bool:
@@ -153,22 +146,3 @@ def unready_reason(obj: Object) -> str:
         return ""
     message = fields.condition(obj, "Available").get("message")
     return f"{ready} of {desired} pods are ready" + (f": {message}" if message else "")
-
-
-class PollBackoff:
-    """An exponential backoff that expires ``timeout`` seconds after the last ``reset``."""
-
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
-        self.reset()
-
-    def reset(self) -> None:
-        self._deadline = time.monotonic() + self._timeout
-        self._pause = _FIRST_PAUSE_SECONDS
-
-    def has_expired(self) -> bool:
-        return time.monotonic() >= self._deadline
-
-    def wait(self) -> None:
-        process.pause(min(self._pause, max(self._deadline - time.monotonic(), _FIRST_PAUSE_SECONDS)))
-        self._pause = min(2 * self._pause, _MAX_PAUSE_SECONDS)

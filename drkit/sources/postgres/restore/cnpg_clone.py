@@ -15,7 +15,6 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from drkit.cluster.cnpg import CONTAINER, PostgresCluster
 from drkit.cluster.kube import fields
@@ -23,15 +22,13 @@ from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_se
 from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.waiting import poll
-from drkit.restore.context import RestoreContext
-from drkit.restore.plan import cluster_plan
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.restore import cnpg_recreate, database_plan
+from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
-from drkit.steps.executor import StepAction, StepCall
-from drkit.steps.step_graph import RolesDetails
+from drkit.steps.step import StepCall
 
 _EXTERNAL_CLUSTER = "drkit-recovered"
 _START_SECONDS = 600.0
@@ -57,21 +54,18 @@ union select collname::text from pg_collation where collversion <> pg_collation_
 
 
 def create_or_clone(
-    api: KubeClient,
-    context: RestoreContext,
-    call: StepCall,
-    cluster: PostgresCluster,
-    replacement: ReplacementCluster | None = None,
-) -> dict[str, Any]:
-    """Create the Cluster as ``create_cluster`` does, but from recovered files if there are any."""
-    roles = context.plan.details_of(f"{cluster_plan.POD_PREFIX}{database_plan.ROLES}", RolesDetails)
-    entry = next((context.sources[step.source] for step in roles if step.cluster == str(cluster)), None)
-    if entry is None or (physical := entry.details.get("physical")) is None:
-        return {"primary": cnpg_recreate.create_cluster(api, cluster, call.restore, replacement).pod}
+    api: KubeClient, call: StepCall, cluster: PostgresCluster, replacement: ReplacementCluster | None
+) -> bool:
+    """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
+    restore_id = call.context.restore_id
+    physical = GlobalsDetails.of(call.source).physical if call.step.source else None
+    if not physical:
+        cnpg_recreate.create_cluster(api, cluster, restore_id, replacement)
+        return False
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
-    replacement = replacement or cnpg_recreate.read_replacement(api, cluster, call.restore)
+    replacement = replacement or cnpg_recreate.read_replacement(api, cluster, restore_id)
     existing = get_if_exists(api, path)
-    if replacement is not None and not (existing and cnpg_recreate.is_created_by(existing, call.restore)):
+    if replacement is not None and not (existing and cnpg_recreate.is_created_by(existing, restore_id)):
         try:
             _start_donor(api, cluster, replacement.cluster["spec"], physical)
             replacement = cloning_replacement(cluster, replacement)
@@ -82,7 +76,7 @@ def create_or_clone(
         cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
     )
     try:
-        primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
+        cnpg_recreate.create_cluster(api, cluster, restore_id, replacement, seconds=seconds)
     except KubeRefused:
         if get_if_exists(api, path) is None:  # the restore may continue without this Cluster
             _remove_donor(api, cluster)
@@ -91,17 +85,7 @@ def create_or_clone(
     source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
     if source == _EXTERNAL_CLUSTER:
         call.note(f"{cluster} is an exact copy of the recovered server")
-    return {"primary": primary.pod, "cloned": str(cluster) if source == _EXTERNAL_CLUSTER else ""}
-
-
-def unless_cloned(action: StepAction) -> StepAction:
-    """Return an action that does nothing for the databases and roles of a cloned cluster."""
-
-    def run(call: StepCall) -> Mapping[str, Any] | None:
-        cluster = getattr(call.step.details, "cluster", "")
-        return None if any(result.get("cloned") == cluster for result in call.results.values()) else action.run(call)
-
-    return replace(action, run=run)
+    return source == _EXTERNAL_CLUSTER
 
 
 def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluster) -> ReplacementCluster:

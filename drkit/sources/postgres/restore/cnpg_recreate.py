@@ -12,8 +12,7 @@ former owner, so that ``drkit.sources.objects.restore.owners`` can attach them t
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
@@ -23,8 +22,8 @@ from drkit.cluster import cnpg
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster, PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
-from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
@@ -32,7 +31,6 @@ from drkit.sources.volumes.volume_claims import Claim
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""
-_POLL_SECONDS = 1.0
 _POD_ROLE_LABEL = "cnpg.io/podRole"
 _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replication", "-pooler")
 
@@ -84,7 +82,6 @@ def create_cluster(
     replacement: ReplacementCluster | None = None,
     *,
     seconds: float = PRIMARY_TIMEOUT_SECONDS,
-    pause: Callable[[float], None] = process.pause,
 ) -> PostgresInstance:
     """Create the replacement Cluster and wait up to ``seconds`` for a ready primary.
 
@@ -94,24 +91,19 @@ def create_cluster(
     Raises:
         RestoreFailed: there is no manifest, another Cluster has the name, or no primary is ready in time.
     """
-    deadline = time.monotonic() + seconds
-    while True:
+
+    def find_primary() -> PostgresInstance:
         try:
-            reason = _try_apply(api, cluster, restore_id, replacement)
-            if not reason:
-                primary = cnpg.current_primary(api, cluster)
-                if not isinstance(primary, str):
-                    api.delete(record_path(cluster))
-                    return primary
-                reason = primary
+            primary = _try_apply(api, cluster, restore_id, replacement) or cnpg.current_primary(api, cluster)
+            if isinstance(primary, str):
+                raise NotReady(primary)
+            api.delete(record_path(cluster))
         except KubeUnreachable as error:  # the API server may still be starting
-            reason = error.message
-        if time.monotonic() > deadline:
-            raise RestoreFailed(
-                f"{cluster}: {reason}, after {seconds:.0f} s of waiting",
-                f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
-            )
-        pause(_POLL_SECONDS)
+            raise NotReady(error.message) from error
+        return primary
+
+    hint = f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}"
+    return wait_for(str(cluster), find_primary, seconds=seconds, error=RestoreFailed, hint=hint)
 
 
 def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacement: ReplacementCluster | None) -> str:

@@ -1,32 +1,183 @@
-"""Planning the steps that restore databases, without any I/O."""
+"""Planning the steps that restore PostgreSQL databases and their roles."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import gettempdir
 
-from drkit.common.errors import PreflightFailed
-from drkit.steps.step_graph import DatabaseDetails, PlannedSource, RestorePlan, RolesDetails, Step
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.sql.connection import APPLICATION_NAME
+from drkit.common.config.sections import DsnDatabase
+from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
+from drkit.common.progress import Task
+from drkit.common.values import Ref
+from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.restore.object_steps import RestoreOwners
+from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
+from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.restore import single_table
+from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
+from drkit.sources.postgres.restore.database_steps import (
+    AnalyzeDatabase,
+    CreateDatabase,
+    CreateRoles,
+    DatabaseStep,
+    LoadDatabase,
+    RenameDatabase,
+    RestoreProperties,
+    VerifyDatabase,
+)
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.request import RestoreMode, TableRequest
+from drkit.steps.restorer import RestoredTable, Restorer, TableRestorer
+from drkit.steps.step import RestoreContext
+from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.selection import RecoverySet, SelectedSource
 
-ROLES = "roles"
-CREATE = "create"
-LOAD = "load"
-SETTINGS = "settings"
-ANALYZE = "analyze"
-VERIFY = "verify"
-RENAME_DATABASE = "rename-database"
+_CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
 
-_TITLES = {
-    CREATE: "create a staging database, unless the database exists",
-    LOAD: "load the dump into the staging database, or into the empty one",
-    ANALYZE: "collect planner statistics",
-    VERIFY: "compare row counts, and any checksums, with the backup",
-    RENAME_DATABASE: "give the staging database its final name",
-    SETTINGS: "restore the database's owner, privileges, settings and comment",
-}
+
+class DatabaseRestorer(TableRestorer):
+    """Plans each database together with the roles that own its objects."""
+
+    needs_kinds = ("globals",)
+
+    def plan(self, draft: PlanDraft) -> None:
+        databases = draft.selected_of_kind("database")
+        if draft.mode is not RestoreMode.DATABASES:
+            _plan_cnpg_clusters(draft)
+            databases = [source for source in databases if _cnpg_cluster(source) is None]
+        if external := _match_databases(draft, databases):
+            roles = _add_external_roles(draft, list(external.values()))
+            for name, source in external.items():
+                _add_database(draft, source, name, None, roles)
+            _warn_of_owner_code(draft, external)
+
+    def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
+        entry, destination = context.sources[source], _find_table_destination(context, source)
+        origin = DumpOrigin(context.vaults[entry.vault], context.config.staging or Path(gettempdir()), task)
+        created, rows = single_table.restore_table(TargetDatabase(destination, entry), origin, table)
+        point = context.plan.point_of(source)
+        return RestoredTable(point=point, source=source, database=destination.display_name, table=created, rows=rows)
+
+
+class RolesRestorer(Restorer):
+    """Plans the roles that were requested without any database."""
+
+    def plan(self, draft: PlanDraft) -> None:
+        if draft.selected_of_kind("database") or not draft.request.only:
+            return
+        if draft.mode is RestoreMode.DATABASES:
+            _add_external_roles(draft, draft.selected_of_kind("globals"))
+        elif len(draft.selected_of_kind("globals")) == len(draft.selected):
+            raise UsageError(
+                "--only: roles cannot be restored into a cluster on their own", "also select its databases"
+            )
+
+
+def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]) -> None:
+    """Add the steps for one database. It is verified before it gets its final name."""
+
+    def add(step_class: type[DatabaseStep], *needs: str) -> str:
+        phase = RestorePhase.DATA if cluster else RestorePhase.EXTERNAL_DATA
+        return draft.add(phase, step_class(source=source.name, database=name, cluster=cluster), *needs)
+
+    created = add(CreateDatabase, *after)
+    loaded = add(LoadDatabase, created)
+    analyzed = add(AnalyzeDatabase, loaded)
+    verified = add(VerifyDatabase, loaded)
+    renamed = add(RenameDatabase, analyzed, verified)
+    add(RestoreProperties, renamed)
+
+
+def _plan_cnpg_clusters(draft: PlanDraft) -> None:
+    clusters: dict[Ref, list[SourceEntry]] = {}
+    for source in draft.of_kind("database"):
+        cluster = _cnpg_cluster(source)
+        if cluster and source.name in draft.selected:
+            clusters.setdefault(cluster, []).append(source)
+        elif cluster and draft.mode.is_rebuild:
+            draft.warn(f"{source.name} is skipped, and its cluster is not recreated for it")
+    for cluster, databases in clusters.items():
+        _plan_cnpg_cluster(draft, cluster, databases)
+    if clusters and draft.mode is RestoreMode.ETCD:
+        draft.add(RestorePhase.OWNERS, RestoreOwners())
+    if not draft.request.only and "manifests" in draft.sources:
+        _warn_of_empty_clusters(draft, len(clusters))
+
+
+def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[SourceEntry]) -> None:
+    draft.require_own_namespace(original.namespace)
+    cluster = draft.request.renamed(original)
+    roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
+    after = []
+    if draft.mode.is_rebuild:
+        draft.pending.clusters.append(cluster)
+        after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
+    if roles:
+        after = [draft.add(RestorePhase.DATA, CreateRoles(cluster=cluster, source=roles), *after)]
+    for source in databases:
+        if draft.request.only or not is_empty_maintenance(source):
+            _add_database(draft, source, source.name.split("/", 3)[3], cluster, after)
+        else:
+            draft.notes.append(f"{source.name} is left out: it is empty, and every new cluster has one")
+
+
+def _cnpg_cluster(source: SourceEntry) -> Ref | None:
+    # Only CloudNativePG sources record which instance was dumped.
+    return Ref(*source.name.split("/")[1:3]) if DumpDetails.of(source).instance else None
+
+
+def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:
+    kinds = ExportDetails.of(draft.sources["manifests"]).kinds.values()
+    total = sum(kind.objects for kind in kinds if (kind.group, kind.plural) == _CNPG_CLUSTERS)
+    if total > restored:
+        summary = f"{total - restored} of {total} CloudNativePG clusters"
+        draft.empty.append(summary)
+        draft.warn(
+            f"{summary}: the selection has no backup of their databases; check drkit points show, or omit"
+            " --point to use the newest backup of each source"
+        )
+
+
+def _match_databases(draft: PlanDraft, sources: Sequence[SourceEntry]) -> dict[str, SourceEntry]:
+    """Return the source for each of the target's databases that gets one."""
+    target, names = draft.request.target, [database.name for database in draft.target.databases]
+    destinations = {source.name: match_database(source.name, names) for source in sources}
+    unmatched = [name for name, database in destinations.items() if database is None]
+    if draft.mode is RestoreMode.DATABASES:
+        # If only the maintenance database was requested, report it as unmatched instead of skipping it.
+        optional = list(filter(is_maintenance, unmatched))
+        optional = optional if len(optional) < len(sources) else []
+    else:
+        optional = [] if draft.request.only else unmatched
+    required = {name: database for name, database in destinations.items() if name not in optional}
+    _require_unique_destinations(target, names, required)
+    for name in optional:
+        draft.warn(f"{name} is skipped: target {target} has no database for it")
+        if not is_empty_maintenance(draft.sources[name]):
+            draft.skipped.append(name)
+    return {database: draft.sources[name] for name, database in required.items() if database}
+
+
+def _require_unique_destinations(target: str, databases: Sequence[str], destinations: dict[str, str | None]) -> None:
+    if unmatched := [name for name, database in destinations.items() if database is None]:
+        raise PreflightFailed(
+            f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
+            f"add it to targets.{target}.databases, or choose what to restore with --only",
+        )
+    if duplicates := sorted(str(database) for database, count in Counter(destinations.values()).items() if count > 1):
+        raise PreflightFailed(
+            f"more than one source would go to {', '.join(duplicates)} of target {target}",
+            "choose one of them with --only",
+        )
 
 
 def match_database(source: str, databases: Sequence[str]) -> str | None:
@@ -46,127 +197,76 @@ def is_maintenance(source: str) -> bool:
 
 def is_empty_maintenance(source: SourceEntry) -> bool:
     """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
-    fingerprint = source.details["fingerprint"]
-    used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
-    return is_maintenance(source.name) and not used
+    details = DumpDetails.of(source)
+    return is_maintenance(source.name) and not (details.tables or details.sequence_values or details.large_objects)
 
 
-def build_database_plan(
-    target: str, databases: Sequence[str], selection: RecoverySet, roles_from: Sequence[SelectedSource], now: datetime
-) -> RestorePlan:
-    """Return the plan that restores the databases of a recovery set.
+def _add_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> list[str]:
+    """Add the roles that belong to these sources, and return the ids of the steps."""
+    if draft.mode is RestoreMode.DATABASES:
+        roles = draft.of_kind("globals")
+        if len(roles) > 1:
+            roles = [entry for entry in roles if entry.name in draft.selected or _is_server_of(entry, draft.selected)]
+    else:
+        points = {draft.points[source.name] for source in sources}
+        in_cluster = {f"globals/{_cnpg_cluster(source)}" for source in draft.of_kind("database")}
+        roles = [
+            entry
+            for entry in draft.of_kind("globals")
+            if entry.name not in in_cluster and draft.points[entry.name] in points
+        ]
+    all_roles = any(entry.name in draft.selected for entry in roles)
+    added: list[str] = []
+    for entry in roles:
+        # In sequence: if two servers had a role with the same name, the first one wins.
+        step = CreateRoles(source=entry.name, all_roles=all_roles)
+        added.append(draft.add(RestorePhase.EXTERNAL_DATA, step, *added[-1:]))
+    return added
 
-    Args:
-        databases: the names of the target's databases.
-        roles_from: the ``globals`` sources that provide the roles.
 
-    Raises:
-        PreflightFailed: a source matches no target database, or several sources match the same one.
+def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
+    """Return whether one of the named databases was on the server that these roles come from.
+
+    If the descriptor lists no databases, a CloudNativePG cluster is matched by name and any other server matches.
     """
-    dumps = [item for item in selection.chosen if item.source.kind == "database"]
-    matches = {item.source.name: match_database(item.source.name, databases) for item in dumps}
-    included = [item for item in dumps if matches[item.source.name] or not is_maintenance(item.source.name)]
-    # If only the maintenance database was requested, report it as unmatched instead of skipping it.
-    included = included or dumps
-    destinations = {item.source.name: matches[item.source.name] for item in included}
-    skipped = matches.keys() - destinations.keys()
-    _require_unique_destinations(target, databases, destinations)
-    all_roles = any(item.source.kind == "globals" for item in selection.chosen)
-    steps: list[Step] = []
-    for item in roles_from:
-        # Run these in sequence: if two servers had a role with the same name, the first one wins.
-        steps.append(roles_step(item.source.name, all_roles=all_roles, needs=tuple(step.id for step in steps[-1:])))
-    needs = tuple(step.id for step in steps)
-    sizes = {item.source.name: item.source.size for item in included}
-    for name, database in destinations.items():
-        steps += build_database_steps(name, str(database), sizes[name], needs)
-    warnings = [f"{name} is skipped: target {target} has no database for it" for name in sorted(skipped)]
-    return RestorePlan(
-        target,
-        tuple(steps),
-        planned_sources((*roles_from, *included), now),
-        (*selection.warnings, *warnings),
-        skipped=tuple(sorted(skipped)),
-    )
+    if hosted := GlobalsDetails.of(roles).databases:
+        return any(name in hosted for name in names)
+    is_cluster = roles.name.count("/") > 1
+    return not is_cluster or any(selection.belongs_to(name, roles.name) for name in names)
 
 
-def _require_unique_destinations(target: str, databases: Sequence[str], destinations: dict[str, str | None]) -> None:
-    if unmatched := [name for name, database in destinations.items() if database is None]:
-        raise PreflightFailed(
-            f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
-            f"add it to targets.{target}.databases, or choose what to restore with --only",
-        )
-    if duplicates := sorted(str(database) for database, count in Counter(destinations.values()).items() if count > 1):
-        raise PreflightFailed(
-            f"more than one source would go to {', '.join(duplicates)} of target {target}",
-            "choose one of them with --only",
-        )
-
-
-def owner_code_warnings(
-    restore_plan: RestorePlan, sources: Iterable[SourceEntry], users: Mapping[str, str]
-) -> list[str]:
-    """Warn about dumps that are loaded through a connection string and may hold code of other roles than its user.
+def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) -> None:
+    """Warn about dumps that may contain code of other roles than the user in the connection string.
 
     A plan does not connect, so it cannot know whether ``drkit.sources.postgres.load.load_role`` will be available.
-
-    Args:
-        users: the user in the connection string of each of the target's databases.
     """
-    by_dsn = {
-        step.details.source: users.get(step.details.database, "")
-        for step in restore_plan.steps
-        if step.action == LOAD and isinstance(step.details, DatabaseDetails)
-    }
+    users = {}
+    for entry in draft.target.databases:
+        with suppress(ConfigurationError):  # a plan needs no secrets
+            users[entry.name] = read_dsn(entry, "databases").parameters.get("user", "")
     names = [
-        source.name
-        for source in sources
-        if source.kind == "database"
-        and source.name in by_dsn
-        and set(source.details.get("owners", source.details.get("roles", ()))) - {by_dsn.get(source.name)}
+        source.name for name, source in databases.items() if set(DumpDetails.of(source).owners) - {users.get(name)}
     ]
-    if not names:
-        return []
-    warning = (
-        f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "
-        "unless that user is a superuser and pg_hba.conf lets a new role log in with a password"
-    )
-    return [warning]
-
-
-def planned_sources(sources: Iterable[SelectedSource], now: datetime) -> tuple[PlannedSource, ...]:
-    """Describe the selected sources for a plan, with their ages."""
-    return tuple(
-        PlannedSource(
-            item.source.name, item.point.id, round((now - item.point.created).total_seconds()), item.source.size
+    if names:
+        draft.risks.append(
+            f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "
+            "unless that user is a superuser and pg_hba.conf lets a new role log in with a password"
         )
-        for item in sources
-    )
 
 
-def roles_step(source: str, *, all_roles: bool, needs: tuple[str, ...] = ()) -> Step:
-    """Return the step that creates a source's roles: all of them, or those that the databases need."""
-    return Step(f"{ROLES} {source}", ROLES, "create missing roles", needs, RolesDetails(source=source, all=all_roles))
-
-
-def build_database_steps(source: str, database: str, size: int, needs: tuple[str, ...]) -> list[Step]:
-    """Return the steps that restore one database. It is verified before it gets its final name.
-
-    Args:
-        database: the database's name in the target.
-        size: the source's size in bytes.
-        needs: the ids of the steps that must finish first.
-    """
-    loaded = (f"{LOAD} {database}",)
-    dependencies = {
-        CREATE: needs,
-        LOAD: (f"{CREATE} {database}",),
-        ANALYZE: loaded,
-        VERIFY: loaded,
-        RENAME_DATABASE: (f"{ANALYZE} {database}", f"{VERIFY} {database}"),
-        SETTINGS: (f"{RENAME_DATABASE} {database}",),
-    }
-    details = DatabaseDetails(database=database, source=source, size=size)
-    return [
-        Step(f"{action} {database}", action, title, dependencies[action], details) for action, title in _TITLES.items()
-    ]
+def _find_table_destination(context: RestoreContext, source: str) -> RestoreDestination:
+    config, to = context.config, context.plan.target
+    is_cnpg = source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+    if not to and is_cnpg and (api := connect_cluster(config.cluster)):
+        _, namespace, cluster, database = source.split("/", 3)
+        return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION_NAME)
+    entries = context.target.databases if to else config.databases
+    by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}
+    name = match_database(source, list(by_name)) if to else source.partition("/")[2]
+    section = f"targets.{to}.databases" if to else "databases"
+    if name is None or name not in by_name:
+        raise PreflightFailed(
+            f"{section} has no database for {source}",
+            "add it, or omit --to to restore into the database that was backed up" if to else "name a target with --to",
+        )
+    return NetworkDatabase(read_dsn(by_name[name], section), None, tuple(config.postgresql.bin_dirs))

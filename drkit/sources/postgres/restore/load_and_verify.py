@@ -22,10 +22,10 @@ from drkit.cluster.sql.sql_session import (
     quote_literal,
     try_statement,
 )
-from drkit.common import process
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.progress import Task
 from drkit.common.text_format import first_lines
+from drkit.common.waiting import poll
 from drkit.sources.postgres import fingerprints, roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
@@ -65,7 +65,7 @@ from drkit.vault.vault import Vault
 
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
-_LOCK_ATTEMPTS = 5
+_LOCK_SECONDS = 5.0
 _ROLE_ATTEMPTS = 3
 _TABLES_TO_ANALYZE = """
 select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
@@ -148,7 +148,7 @@ def _require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], 
         reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
         raise RestoreFailed(
             f"{server.display_name}: PostgreSQL refused {reasons}",
-            "to restore everything else despite --strict, add --accept-incomplete when you continue",
+            "to restore everything else despite --strict, add --accept-data-loss when you continue",
         )
 
 
@@ -265,12 +265,12 @@ def _execute_in_encoding(statement: str, session: SqlSession, maintenance: SqlSe
 def _lock_database(server: DatabaseServer) -> Iterator[ManagedSession]:
     """Hold the database's advisory lock, or raise ``TargetNotEmpty`` if another restore holds it."""
     with database_session(server) as session:
-        for _ in range(_LOCK_ATTEMPTS):  # give the server time to notice a killed drkit process
+
+        def try_lock() -> bool:
             terminate_stale_sessions(session, server)
-            if fetch_one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK_KEY})")[0]:
-                break
-            process.pause(1.0)
-        else:
+            return bool(fetch_one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK_KEY})")[0])
+
+        if not poll(try_lock, seconds=_LOCK_SECONDS):  # give the server time to notice a killed drkit process
             raise TargetNotEmpty(
                 f"{server.display_name} is being restored by another drkit", in_use_hint(session, server)
             )

@@ -1,8 +1,6 @@
-"""Point-in-time recovery as the first phase of a restore.
+"""Point-in-time recovery, the first step of a restore.
 
-Each selected stream is recovered in a scratch server and dumped to a local directory. That directory joins the catalog
-as the newest recovery point, so the rest of the restore treats it like any other. It stays until the restore has
-finished, so that ``--resume`` continues with exactly the same data.
+Each selected stream is recovered in a scratch server and dumped into a new recovery point on this machine.
 """
 
 from __future__ import annotations
@@ -10,21 +8,17 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any
 
-from pydantic import TypeAdapter
-
-from drkit.backup.prune import RESUME_PERIOD
 from drkit.cluster.sql.connection import libpq_environment
-from drkit.common import process, state
+from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
-from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
@@ -36,39 +30,52 @@ from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, W
 from drkit.sources.postgres.wal.wal_archiver import WalSpool, run_or_request
 from drkit.sources.postgres.wal.wal_maintenance import MAX_LAG_SECONDS, streams_with_source
 from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.steps import restore_journal as journal
+from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
+from drkit.steps.request import RestoreRequest
+from drkit.steps.step import RecoveryStep, RestoreContext, StepCall
+from drkit.steps.step_results import RecoveredPoints
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import OK, Descriptor, SourceEntry, Summary
-from drkit.vault.points.point import Point
+from drkit.vault.points.descriptor import OK, Descriptor, SourceEntry
 from drkit.vault.points.selection import matches_selector
-from drkit.vault.vault import ArchiveInput, Vault
+from drkit.vault.vault import ArchiveInput, ConfiguredVaults
 
-RECOVERED = "(recovered)"
-"""The vault of recovered sources. No configured vault can have this name."""
-_DESCRIPTOR = "descriptor.json"
 _BLOCK_BYTES = 1024 * 1024
 _LIST_UNLOGGED_TABLES = (
     "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
 )
 
 
-class _RecoveredFiles:
-    """The part of ``Vault`` that a restore uses. An archive's name is its path."""
+class RecoverFromWal(RecoveryStep):
+    """Which databases exist at the requested time is known only after this step."""
 
-    name = RECOVERED
+    action = "recover-wal"
+    title = "recover PostgreSQL from its base backups and WAL, and dump the recovered databases"
 
-    def open(self, name: str, path: str = "") -> BinaryIO:
-        return Path(name, path).open("rb")
+    keep_files: bool
+    """Also keep the files of CloudNativePG clusters, so that they can be cloned."""
 
-    def prefetch(self, name: str, path: str = "") -> None:
-        """Do nothing: a file opens at once."""
+    def preview(self, context: RestoreContext) -> list[str]:
+        return _start_recovery(context).describe(context.catalog)
 
-    def drop_prepared(self) -> None:
-        """Do nothing: no file is prefetched."""
+    def run(self, call: StepCall) -> RecoveredPoints:
+        context, recovery = call.context, _start_recovery(call.context)
+        try:
+            points = recovery.recover(context.catalog, physical=self.keep_files)
+        except DrkitError as error:
+            if context.plan.losses:
+                error.hint += "\ngive that option with --resume: at the start, it accepts only the plan's own losses"
+            raise
+        for warning in recovery.warnings:
+            call.warn(warning)
+        return RecoveredPoints(points=tuple(point.id for point in points))
 
 
-RECOVERED_FILES = cast("Vault", _RecoveredFiles())
+def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
+    vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
+    archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
+    request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
+    return context.stack.enter_context(closing(PointInTimeRecovery(archive, request)))
 
 
 @dataclass(frozen=True)
@@ -81,11 +88,10 @@ class _SelectedStream:
 
 
 class PointInTimeRecovery:
-    """The recoveries for one restore. Dumps replace a failed recovery only with ``accept_incomplete``."""
+    """The recoveries for one restore. Dumps replace a failed recovery only with ``accept_data_loss``."""
 
     def __init__(self, archive: WalArchive, request: RestoreRequest) -> None:
         self._archive, self._request = archive, request
-        self._root = state.state_dir() / "recovered"
         self._locks = ExitStack()
         self.warnings: list[str] = []
 
@@ -98,15 +104,14 @@ class PointInTimeRecovery:
             lines.append(f"{choice.stream} is first recovered to {time} from its WAL, which replaces its dumps above")
         return [*lines, *self.warnings]
 
-    def recover(self, catalog: Catalog, *, physical: bool = False) -> list[Point]:
+    def recover(self, catalog: Catalog, *, physical: bool = False) -> list[Descriptor]:
         """Recover the selected streams. With ``physical``, also keep the files of CloudNativePG clusters.
 
         Raises:
             NoSuchPoint: the requested time is in a gap.
             DrkitError: the WAL cannot be read or recovered.
         """
-        if self._archive.config.wal_databases and self._request.point == LATEST:
-            self._store_local_wal()
+        self._store_local_wal()
         points = []
         for choice in self._select_streams(catalog):
             errors: list[DrkitError] = []
@@ -125,26 +130,18 @@ class PointInTimeRecovery:
 
     def _fall_back(self, what: str, error: DrkitError) -> None:
         """Raise the error, unless the user has accepted the loss of writes."""
-        if self._request.accept_incomplete:
+        if self._request.accept_data_loss:
             self.warnings.append(f"{what}, so an older state is restored and later writes are missing: {error.message}")
             return
         alternative = (
-            "to restore an older state, such as the last dumps, and lose all later writes, add --accept-incomplete"
+            "to restore an older state, such as the last dumps, and lose all later writes, add --accept-data-loss"
         )
         hint = "; ".join(filter(None, (error.hint, alternative)))
         raise type(error)(f"{what}; nothing was changed: {error.message}", hint) from error
 
-    def earlier_points(self) -> list[Point]:
-        """Return the points that interrupted restores have recovered."""
-        files = self._root.glob(f"*/{_DESCRIPTOR}")
-        return [_as_point(TypeAdapter(Descriptor).validate_json(file.read_bytes())) for file in files]
-
     def close(self) -> None:
-        """Delete the recovered files that no running or interrupted restore needs."""
+        """Stop protecting the recovered files from removal."""
         self._locks.close()
-        for directory in self._root.glob("*.*"):
-            if directory.name.partition(".")[0] not in journal.points_in_use(datetime.now(UTC) - RESUME_PERIOD):
-                state.remove_unlocked([directory])
 
     def _store_local_wal(self) -> None:
         """Store the last seconds of WAL, which may be on this machine only."""
@@ -172,8 +169,6 @@ class PointInTimeRecovery:
 
     def _select_streams(self, catalog: Catalog) -> Iterator[_SelectedStream]:
         sources = [source for entry in self._archive.config.wal_databases for source in source_names(entry)]
-        if not sources or self._request.point != LATEST:
-            return
         if self._request.from_vault:
             self.warnings.append("--from-vault restores dumps only, without the archived WAL")
             return
@@ -218,14 +213,14 @@ class PointInTimeRecovery:
         # A later dump also shows that the server was running after the WAL had ended.
         end, newest = windows[0].end, max([*dumps, *(mark.time for record in records for mark in record.marks)])
         message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
-        if at and end < at and end < newest and not self._request.accept_incomplete:
+        if at and end < at and end < newest and not self._request.accept_data_loss:
             covered = ", ".join(
                 f"{format_timestamp(first)} to {format_timestamp(last)}"
                 for first, last in wal_archive.recoverable_periods(available)
             )
             raise NoSuchPoint(
                 f"{message}: {format_timestamp(at)} is in a gap of its WAL; nothing was changed",
-                f"choose a time from {covered}; or take the last state before it with --accept-incomplete",
+                f"choose a time from {covered}; or take the last state before it with --accept-data-loss",
             )
         if dump_time and dump_time > end:
             self.warnings.append(f"{message}, so its newer dumps are restored")
@@ -239,14 +234,14 @@ class PointInTimeRecovery:
             self.warnings.append(f"{message}: its later WAL follows a gap")
         return windows
 
-    def _recover_stream(self, choice: _SelectedStream, window: RecoveryWindow, *, physical: bool) -> Point:
+    def _recover_stream(self, choice: _SelectedStream, window: RecoveryWindow, *, physical: bool) -> Descriptor:
         at, config = self._request.at, self._archive.config
         clusters = (entry for entry in config.wal_databases if isinstance(entry, CnpgDatabase))
         cluster = next((entry for entry in clusters if entry.cnpg == choice.stream), None)
         with recover(self._archive, window, at) as recovered:
             scratch, time = recovered.scratch, format_timestamp(recovered.time)
             point = archive_names.new_point_id(recovered.time.astimezone(UTC))
-            directory = self._locks.enter_context(state.owned_directory(self._root, f"{point}."))
+            directory = self._locks.enter_context(create_point_directory(point))
             sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
             details: dict[str, Any] = {"passwords": True}
             if physical and cluster and cluster.databases is None:
@@ -256,17 +251,13 @@ class PointInTimeRecovery:
                 roles = _save_source(output, f"globals/{choice.stream}", "globals.sql", directory)
         if recovered.time < (at or datetime.now(UTC) - timedelta(seconds=MAX_LAG_SECONDS)):
             self.warnings.append(f"the WAL of {choice.stream} ends at {time}")
+        created, entries = recovered.time.replace(microsecond=0), (*sources, roles.replace(details=details))
         descriptor = Descriptor(
-            id=point,
-            cluster=config.cluster.name,
-            created=recovered.time.replace(microsecond=0),
-            finished=recovered.time.replace(microsecond=0),
-            sources=(*sources, roles.replace(details=details)),
-            versions={},
+            id=point, cluster=config.cluster.name, created=created, finished=created, sources=entries, versions={}
         )
-        state.write_durably(directory / _DESCRIPTOR, TypeAdapter(Descriptor).dump_json(descriptor).decode())
+        recovered_descriptor(directory).write(descriptor)
         self._archive.reporter.note(f"{choice.stream}: recovered to {time}")
-        return _as_point(descriptor)
+        return descriptor
 
     def _dump_databases(
         self, scratch: ScratchServer, choice: _SelectedStream, directory: Path, time: str, *, is_cnpg: bool
@@ -300,18 +291,6 @@ class PointInTimeRecovery:
 
 def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
     return [point.created for point in catalog.points if sources & {item.name for item in point.complete_sources}]
-
-
-def _as_point(descriptor: Descriptor) -> Point:
-    summary = Summary(
-        id=descriptor.id,
-        cluster=descriptor.cluster,
-        created=descriptor.created,
-        complete=True,
-        sources=descriptor.sources,
-        sha256="",
-    )
-    return Point(summary, {}, recovered=descriptor)
 
 
 @dataclass(frozen=True, kw_only=True)

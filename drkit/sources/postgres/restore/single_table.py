@@ -26,6 +26,7 @@ from drkit.sources.postgres.restore.target_database import TargetDatabase, curre
 from drkit.sources.postgres.source_settings import owner_settings
 from drkit.sources.postgres.stored_dump import open_stored_dump
 from drkit.sources.postgres.system_catalog import server_major
+from drkit.steps.request import TableRequest
 from drkit.vault.points.descriptor import SourceEntry
 
 _TEMP_TABLE = "pg_temp.drkit_rows"
@@ -38,24 +39,13 @@ _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
 _COLUMN = re.compile(r'((?:"[^"]*")+|[a-z0-9_]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)(GENERATED .*)?', re.DOTALL)
 
 
-@dataclass(frozen=True, kw_only=True)
-class TableRequest:
-    """The options ``--table``, ``--as`` and ``--where``. Names are written as in SQL."""
-
-    table: str
-    new_name: str
-    where: str = ""
-
-    def names(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return schema and name of the original and of the new table, or raise ``UsageError``."""
-        old, new = split_identifiers(self.table), split_identifiers(self.new_name)
-        if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
-            problem = "--table and --as each need a table name"
-            if not self.new_name:
-                problem = "--table needs --as, the name of the new table"
-            raise UsageError(problem, "such as: --table public.orders --as orders_old")
-        old = ("public", *old)[-2:]
-        return old, (old[0], *new)[-2:]
+def table_names(request: TableRequest) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return schema and name of the original and of the new table, or raise ``UsageError``."""
+    old, new = split_identifiers(request.table), split_identifiers(request.new_name)
+    if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
+        raise UsageError("--table and --as each need a table name", "such as: --table public.orders --as orders_old")
+    old = ("public", *old)[-2:]
+    return old, (old[0], *new)[-2:]
 
 
 @dataclass(frozen=True)
@@ -73,8 +63,8 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
         TargetNotEmpty: the new name is taken.
         RestoreFailed: PostgreSQL refused a statement.
     """
+    old, new = table_names(request)
     source, server = database.source, current_server(database.destination)
-    old, new = request.names()
     row_counts = _row_counts(source, old)
     find_new = f"select to_regclass({quote_literal(_quote(new))})::text"
     with database_session(server) as session:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from drkit.cluster.sql.sql_session import (
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
+from drkit.common.waiting import poll
 from drkit.sources.postgres import extensions, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -133,7 +133,7 @@ def _require_extensions(session: SqlSession, server: DatabaseServer, database: T
     if missing := extensions.list_missing(session, DumpDetails.of(database.source)):
         raise PreflightFailed(
             f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
-            "install their packages on that server; or restore all other tables with --accept-incomplete",
+            "install their packages on that server; or restore all other tables with --accept-data-loss",
         )
 
 
@@ -287,9 +287,11 @@ def wait_for_replicas(session: SqlSession) -> None:
     """
     position = quote_literal(str(fetch_one(session, "select pg_catalog.pg_current_wal_lsn()::text")[0]))
     query = "select count(*) from pg_catalog.pg_stat_replication where state = 'streaming' and flush_lsn < "
-    deadline = time.monotonic() + _REPLICATION_TIMEOUT_SECONDS
-    while fetch_one(session, query + position)[0] and time.monotonic() < deadline:
-        process.pause(_REPLICATION_POLL_SECONDS)
+    poll(
+        lambda: not fetch_one(session, query + position)[0],
+        seconds=_REPLICATION_TIMEOUT_SECONDS,
+        interval=_REPLICATION_POLL_SECONDS,
+    )
 
 
 @dataclass(frozen=True)

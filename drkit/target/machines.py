@@ -7,77 +7,123 @@ keys, and its name at the provider, which is also its node name in the new clust
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from pathlib import Path
 from tempfile import gettempdir
-from typing import Any, Self
 
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
-from drkit.common.config.model import Config
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.providers.provider import SSH_PORT, ProvisionedServer
-from drkit.restore.plan import cluster_plan
-from drkit.sources.k3s.restore.node_replacement import NewNode
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import NodeDetails, RestorePlan
+from drkit.steps.plan_contents import Role
+from drkit.steps.step import RestoreContext
+from drkit.steps.step_results import StepResult
 
 _KEYGEN_SECONDS = 30.0
 _ROOT = "root"
 """The account for which providers authorize SSH keys."""
 
 
-class TargetMachines:
-    """The machines of a restore. A thread-safe context manager that closes their SSH connections on exit."""
+@dataclass(frozen=True)
+class NewNode:
+    """A provisioned machine that becomes a node of the new cluster.
 
-    def __init__(self, plan: RestorePlan, config: Config) -> None:
-        self.planned: Mapping[str, NodeDetails] = planned_nodes(plan)
-        """The plan's machines by name, starting with the first server."""
-        target = config.targets[plan.target]
-        self._section = f"targets.{plan.target}"
-        self._creates_servers = target.creates_servers
-        self.ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=self._creates_servers)
+    Attributes:
+        internal: the addresses that other nodes use, one per IP family.
+        external: the public addresses, one per IP family. Without a private network they equal ``internal``.
+        interface: the interface that has the internal addresses, for ``flannel-iface``.
+        join: the address of the server to join; empty for the first server.
+        provider_id: the value of the Node's ``spec.providerID``.
+    """
+
+    name: str
+    role: Role
+    internal: tuple[str, ...]
+    external: tuple[str, ...] = ()
+    interface: str = ""
+    join: str = ""
+    provider_id: str = ""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """All addresses, internal ones first."""
+        return tuple(dict.fromkeys((*self.internal, *self.external)))
+
+
+def ip_family(address: str) -> int:
+    """Return 4 or 6, or 0 if the text is not an IP address."""
+    try:
+        return ip_address(address).version
+    except ValueError:
+        return 0
+
+
+class CreatedServer(StepResult):
+    """The result of a machine's ``server`` step."""
+
+    unmasked = ("server", "node")
+
+    server: ProvisionedServer
+    node: NewNode
+
+
+def server_step_id(machine: str) -> str:
+    """Return the id of the step after which a machine accepts SSH."""
+    return f"server {machine}"
+
+
+class TargetMachines:
+    """The machines of a restore. Thread-safe. Most methods need the machine's ``server`` step to be done."""
+
+    def __init__(self, context: RestoreContext) -> None:
+        self._context, self._creates_servers = context, context.target.creates_servers
+        self.planned = {machine.name: machine for machine in context.plan.machines}
+        self.ssh = target_ssh_settings(
+            context.target.ssh, context.config.cluster.ssh, creates_servers=self._creates_servers
+        )
         self._nodes: dict[str, Node] = {}
         self._lock = threading.Lock()
-        self._cleanup = ExitStack()
-
-    def __enter__(self) -> Self:
+        self._cleanup = context.stack.enter_context(ExitStack())
         self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._cleanup.close()
 
     @property
     def first(self) -> str:
         """The name of the first server, which the others join."""
         return next(iter(self.planned))
 
-    def public_keys(self) -> tuple[str, ...]:
-        """Return the public keys to authorize on new servers, or raise ``ConfigurationError``."""
-        return (authorized_key(self._section, self.ssh),) if self._creates_servers else ()
+    @property
+    def created(self) -> dict[str, CreatedServer]:
+        """The machines that are provisioned so far, by name."""
+        results = {name: self._context.results.get(server_step_id(name)) for name in self.planned}
+        return {name: result for name, result in results.items() if isinstance(result, CreatedServer)}
 
-    def server(self, name: str, call: StepCall) -> ProvisionedServer:
-        """Return the provider's server. The machine's ``server`` step must be done."""
-        return server_from_result(call.results[f"{cluster_plan.PROVISION} {name}"])
+    def node(self, name: str) -> Node:
+        """Return a lazy connection to a machine."""
+        return self.connect(name, self.created[name].server)
 
-    def node(self, name: str, call: StepCall) -> Node:
-        """Return a lazy connection to a machine whose ``server`` step is done."""
-        return self.connect(name, self.server(name, call))
+    def machine(self, name: str) -> NewNode:
+        """Return a machine's settings as a node."""
+        join = "" if name == self.first else self.created[self.first].node.internal[0]
+        return replace(self.created[name].node, join=join)
 
-    def machine(self, name: str, call: StepCall) -> NewNode:
-        """Return a machine's node settings. Its own and the first server's ``server`` steps must be done."""
-        return node_from_results(self.planned, name, call.results)
+    def node_names(self) -> dict[str, str]:
+        """Return each machine's name in the new cluster."""
+        return {name: self.created[name].node.name for name in self.planned}
 
-    def addresses(self, results: Mapping[str, Mapping[str, Any]]) -> frozenset[str]:
+    def successors(self) -> dict[str, str]:
+        """Return the name of the new node that replaces each old one."""
+        return {old: node for name, node in self.node_names().items() if (old := self.planned[name].old_node)}
+
+    def addresses(self) -> frozenset[str]:
         """Return all addresses of the machines provisioned so far."""
-        steps = (f"{cluster_plan.PROVISION} {name}" for name in self.planned)
-        servers = [server_from_result(results[step]) for step in steps if step in results]
+        servers = [result.server for result in self.created.values()]
         return frozenset(address for server in servers for address in (server.address, *server.public, *server.private))
 
     def connect(self, name: str, server: ProvisionedServer) -> Node:
@@ -120,33 +166,6 @@ class TargetMachines:
             ["ssh-keygen", "-q", "-R", host, "-f", str(copy)], deadline=_KEYGEN_SECONDS, env=process.clean_environment()
         )
         return copy.read_text()
-
-
-def node_successors(machines: TargetMachines, call: StepCall) -> dict[str, str]:
-    """Return the name of the new node that replaces each old one. All ``server`` steps must be done."""
-    return {node.node: machines.machine(name, call).name for name, node in machines.planned.items() if node.node}
-
-
-def planned_nodes(plan: RestorePlan, action: str = cluster_plan.PROVISION) -> dict[str, NodeDetails]:
-    """Return the details of an action that runs on every machine, by machine name, starting with the first server."""
-    return {node.name: node for node in plan.details_of(action, NodeDetails)}
-
-
-def node_from_results(
-    planned: Mapping[str, NodeDetails], name: str, results: Mapping[str, Mapping[str, Any]]
-) -> NewNode:
-    """Build a machine's node settings from its own and the first server's step results."""
-    first = next(iter(planned))
-    result, first_result = results[f"{cluster_plan.PROVISION} {name}"], results[f"{cluster_plan.PROVISION} {first}"]
-    return NewNode(
-        result["provider_name"],
-        planned[name].role,
-        tuple(result["internal"]),
-        tuple(result["external"]),
-        result["interface"],
-        "" if name == first else first_result["internal"][0],
-        result.get("provider_id", ""),  # missing in older journals
-    )
 
 
 def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_servers: bool) -> SshConfig:
@@ -199,34 +218,7 @@ def read_public_key(key: Path, section: str) -> str:
     return result.stdout.decode(errors="replace").strip()
 
 
-def server_to_result(server: ProvisionedServer, machine: NewNode) -> dict[str, Any]:
-    """Serialize the result of a ``server`` step."""
-    return {
-        "provider_name": server.name,
-        "node_name": server.node_name,
-        "address": server.address,
-        "public": list(server.public),
-        "private": list(server.private),
-        "host_keys": list(server.host_keys),
-        "server_type": server.server_type,
-        "location": server.location,
-        "provider_id": server.provider_id,
-        "internal": list(machine.internal),
-        "external": list(machine.external),
-        "interface": machine.interface,
-    }
-
-
-def server_from_result(result: Mapping[str, Any]) -> ProvisionedServer:
-    """Return the server described by the result of a ``server`` step."""
-    return ProvisionedServer(
-        result["provider_name"],
-        result["node_name"],
-        result["address"],
-        tuple(result["public"]),
-        tuple(result["private"]),
-        tuple(result["host_keys"]),
-        result["server_type"],
-        result["location"],
-        provider_id=result.get("provider_id", ""),
-    )
+def assign_old_nodes(names: Sequence[str], old: Sequence[str]) -> list[tuple[str, str]]:
+    """Assign each new machine the old node with the same name, else the next unassigned one, else none."""
+    unassigned = iter(node for node in old if node not in names)
+    return [(name, name if name in old else next(unassigned, "")) for name in names]

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.cluster.sql.sql_session import Row
 from drkit.common.errors import TargetNotEmpty
-from drkit.restore.plan.cluster_plan import POD_PREFIX
+from drkit.common.values import Ref
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
-from drkit.sources.postgres.restore import database_actions, database_plan
-from drkit.steps.executor import StepCall
-from drkit.steps.step_graph import DatabaseDetails, RestorePlan, Step
+from drkit.sources.postgres.restore import database_steps as database_actions
+from drkit.sources.postgres.restore.database_steps import CreateDatabase
 from tests.support.builders import source
+from tests.support.restore.step_runner import StepRunner, make_plan
 
 DETAILS = {"dump_format": CUSTOM_FORMAT, "encoding": "UTF8", "versions": {"postgresql": "17.2", "extensions": {}}}
 ANSWERS: dict[str, list[Row]] = {
@@ -75,14 +73,7 @@ def test_non_empty_database_is_refused_again_on_resume(monkeypatch: pytest.Monke
     """Existing tables must not be mistaken for a partial load."""
     monkeypatch.setattr(database_actions, "PrimaryDestination", lambda *_: _DatabaseInUse())
     sealed = source("database/postgres/main-db/shop", details=DETAILS)
-    details = DatabaseDetails(cluster="postgres/main-db", database="shop", source=sealed.name)
-    step = Step("create postgres/main-db/shop", f"{POD_PREFIX}{database_plan.CREATE}", "", (), details)
-    context = SimpleNamespace(plan=RestorePlan("lives", (step,), ()), sources={sealed.name: sealed})
-    databases = database_actions.PodDatabaseSteps(
-        cast("Any", context), cast("Any", SimpleNamespace(api=lambda _: None))
-    )
-    attempt = cast("Any", SimpleNamespace(journal=SimpleNamespace(restore="20260301t120000z-abc123")))
+    step = CreateDatabase(cluster=Ref("postgres", "main-db"), database="shop", source=sealed.name)
     for resumed in (False, True):
-        call = StepCall(step, attempt, is_retry=resumed, results={}, task=cast("Any", None))
         with pytest.raises(TargetNotEmpty, match=r"not empty: table public\.orders"):
-            databases.actions()[step.action].run(call)
+            StepRunner(make_plan(step), [sealed], api=object()).run(step, is_retry=resumed)

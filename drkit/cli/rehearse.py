@@ -1,0 +1,171 @@
+"""``drkit rehearse``."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Annotated
+
+import typer
+
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_line,
+    print_lines,
+    print_table,
+    reporter,
+    show_json,
+)
+from drkit.cli.restore_options import (
+    AcceptLossOption,
+    AtOption,
+    ExpectPointOption,
+    FromVaultOption,
+    ModeOption,
+    NamespaceOption,
+    OnlyOption,
+    PathOption,
+    PlanOption,
+    PointOption,
+    StrictOption,
+    TargetOption,
+    parse_mode,
+    parse_namespace_renames,
+    parse_restore_time,
+)
+from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.errors import UsageError
+
+_MIN_LIFETIME_SECONDS = 60.0
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    group = typer.Typer(
+        help="Restore an isolated copy beside the live cluster.",
+        no_args_is_help=True,
+        rich_markup_mode=None,
+        epilog=exit_codes_help(),
+    )
+    group.command("start", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(start)
+    group.command("list", epilog=exit_codes_help())(list_active)
+    group.command("stop", epilog=exit_codes_help(14, 16))(stop)
+    app.add_typer(group, name="rehearse")
+
+
+@handle_errors
+def start(
+    to: TargetOption,
+    lifetime: Annotated[
+        str, typer.Option("--for", metavar="TIME", help="The rehearsal expires after this time.")
+    ] = "4h",
+    only: OnlyOption = None,
+    path: PathOption = None,
+    point: PointOption = "latest",
+    at: AtOption = "",
+    from_vault: FromVaultOption = "",
+    expect_point: ExpectPointOption = None,
+    accept_data_loss: AcceptLossOption = False,
+    mode: ModeOption = "",
+    namespace: NamespaceOption = None,
+    strict: StrictOption = False,
+    plan: PlanOption = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Restore a copy that takes no traffic and expires.
+
+    Continue an interrupted one with: drkit restore --to TARGET --resume
+    """
+    from drkit.cli.restore_output import reporting, show_plan, show_report
+    from drkit.restore.run import preview_restore, restore
+    from drkit.steps.request import RestoreRequest, parse_paths
+    from drkit.vault.site import open_site
+
+    request = RestoreRequest(
+        target=to,
+        expires=_parse_expiry(lifetime),
+        only=tuple(only or ()),
+        paths=parse_paths(path or ()),
+        point=point,
+        at=parse_restore_time(at),
+        from_vault=from_vault,
+        expect_points=tuple(expect_point or ()),
+        accept_data_loss=accept_data_loss,
+        mode=parse_mode(mode),
+        namespaces=parse_namespace_renames(namespace or []),
+        strict=strict,
+    )
+    site = open_site(config_file)
+    if plan:
+        with reporter() as progress:
+            preview = preview_restore(site, request, progress)
+        show_plan(preview, as_json=as_json)
+    else:
+        with reporting(site) as (ask, progress_bars):
+            report = restore(site, request, ask, progress_bars)
+        show_report(report, as_json=as_json)
+
+
+@handle_errors
+def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """List the rehearsals that were started on this machine."""
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.restore.rehearsals import list_rehearsals
+
+    result = list_rehearsals(load_config(find_config(config_file)))
+    if as_json:
+        show_json(result)
+    elif result.rehearsals:
+        rows = [
+            [item.restore, item.target, "restored" if item.finished else "unfinished", format_timestamp(item.expires)]
+            for item in result.rehearsals
+        ]
+        print_table(["REHEARSAL", "TARGET", "STATE", "EXPIRES"], rows)
+    else:
+        print_line("no rehearsals")
+
+
+@handle_errors
+def stop(
+    to: TargetOption = "",
+    expired: Annotated[
+        bool, typer.Option("--expired", help="Remove only the expired ones, whichever machine started them.")
+    ] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete the servers or namespaces of rehearsals."""
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.restore.rehearsals import stop_expired_rehearsals, stop_rehearsals
+    from drkit.vault.site import open_site
+
+    if not (to or expired):
+        raise UsageError("expected --to TARGET or --expired", "list the rehearsals: drkit rehearse list")
+    with reporter() as progress:
+        if expired:
+            result = stop_expired_rehearsals(load_config(find_config(config_file)), to, SystemClock().now(), progress)
+        else:
+            result = stop_rehearsals(open_site(config_file), to, progress)
+    if as_json:
+        show_json(result)
+    elif any(result.reaped.values()):
+        for target, resources in result.reaped.items():
+            print_lines(f"{target}: {resource.kind} {resource.name}: {resource.outcome}" for resource in resources)
+    elif not result.failed:
+        print_line("no expired rehearsals" if expired else "nothing to remove")
+    raise typer.Exit(result.exit_code)
+
+
+def _parse_expiry(text: str) -> datetime:
+    from drkit.common.config.time_formats import parse_duration
+
+    try:
+        seconds = parse_duration(text)
+    except ValueError as error:
+        raise UsageError(f"--for {text}: {error}") from error
+    if seconds < _MIN_LIFETIME_SECONDS:
+        raise UsageError(f"--for {text}: expected at least one minute")
+    return SystemClock().now().replace(microsecond=0) + timedelta(seconds=round(seconds))

@@ -1,0 +1,88 @@
+"""What the user sees of a restore: progress, prompts, the plan and the report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+
+import typer
+
+from drkit.cli.common import is_verbose, print_lines, reporter, require_cluster_name, show_json
+from drkit.common.config_option import add_config_option
+from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.progress import Reporter
+from drkit.common.redaction import mask
+from drkit.common.text_format import format_age, format_table, printable
+from drkit.common.values import to_document
+from drkit.restore.report_output import format_report
+from drkit.restore.restore_report import PlanPreview, RestoreReport
+from drkit.steps.request import RestoreMode
+from drkit.vault.site import Site
+
+
+@contextmanager
+def reporting(site: Site, confirmation: str = "") -> Iterator[tuple[Callable[[str], None], Reporter]]:
+    """Yield a function that requires the cluster's name once for each consequence, and the progress reporter."""
+    progress = reporter()
+    with ExitStack() as shown:
+
+        @cache
+        def confirm(consequence: str) -> None:
+            shown.close()  # progress bars would overwrite the prompt
+            require_cluster_name(site.config.cluster.name, confirmation=confirmation, consequence=consequence)
+            shown.enter_context(progress)
+
+        shown.enter_context(progress)
+        yield confirm, progress
+
+
+def show_plan(plan: PlanPreview, *, as_json: bool) -> None:
+    """Print a plan, and exit with 16 if it would be refused."""
+    if as_json:
+        show_json({"plan": to_document(plan)})
+    else:
+        print_lines(format_plan(plan, brief=not is_verbose()))
+    if plan.refusals:
+        raise typer.Exit(PreflightFailed.exit_code)
+
+
+def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
+    """Return the lines that ``--plan`` prints. ``brief`` leaves out the dependencies of each step."""
+    mode = "" if plan.mode is RestoreMode.DATABASES else f", mode {plan.mode},"
+    sources = [[printable(source.source), source.point, format_age(source.age)] for source in plan.sources]
+    lines = [f"restore to {plan.target}{mode} uses:", *format_table(["SOURCE", "POINT", "AGE"], sources)]
+    lines += [f"warning: {printable(warning)}" for warning in plan.warnings]
+    lines += [f"note: {printable(note)}" for note in plan.notes]
+    lines += ["", "steps:"]
+    rows = [
+        [str(number), printable(step.id), printable(step.describe()), printable(", ".join(step.needs))]
+        for number, step in enumerate(plan.steps, 1)
+    ]
+    if brief:
+        lines += [f"{number:>3} {step}: {title}" for number, step, title, _ in rows]
+    else:
+        lines += format_table(["", "STEP", "DESCRIPTION", "AFTER"], rows)
+    if not plan.refusals:
+        return lines
+    # The verdict is at both ends: a pager shows the start of a long plan, and a terminal its end.
+    verdict = "NOT READY: the restore would be refused"
+    lines = [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict]
+    for refusal in plan.refusals:
+        lines.append(f"  ! {refusal.message}")
+        if refusal.hint:
+            lines.append(f"    hint: {refusal.hint}")
+    return lines
+
+
+def show_report(report: RestoreReport, *, as_json: bool) -> None:
+    """Print a report, and exit with 3 if something was not restored."""
+    lines = format_report(report, brief=not is_verbose())
+    if as_json:
+        show_json(report)
+    elif report.partial:
+        print(add_config_option(mask("\n".join(lines))))  # its SQL statements must stay on one line
+    else:
+        print_lines(lines)
+    if report.partial:
+        raise typer.Exit(SourceFailed.exit_code)

@@ -1,0 +1,199 @@
+"""The backups as a restore sees them: the catalog, the choice of a point for each source, and its copies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from drkit.backup.prune import RESUME_PERIOD
+from drkit.common import process
+from drkit.common.config.model import Config
+from drkit.common.errors import NoSuchPoint
+from drkit.common.progress import Reporter
+from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
+from drkit.steps.executor import PlanExecutor
+from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
+from drkit.steps.request import LATEST, RestoreRequest
+from drkit.steps.restore_journal import RestoreEntry, points_in_use
+from drkit.steps.restorer import Restorer
+from drkit.steps.step import RestoreContext, RestorePlan
+from drkit.steps.step_results import RecoveredPoints, StepMessage
+from drkit.vault.points.catalog import Catalog, open_descriptor
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
+from drkit.vault.points.missing_archives import (
+    missing_point_warnings,
+    missing_points,
+    read_all_recorded_archives,
+    require_point,
+)
+from drkit.vault.points.point import Point, SourceCopies
+from drkit.vault.points.selection import (
+    RecoverySet,
+    SelectedSource,
+    require_configured_vaults,
+    select_newest,
+    select_point,
+)
+from drkit.vault.points.signing import Verifier
+from drkit.vault.site import Site
+from drkit.vault.vault import ConfiguredVaults, Vault
+
+
+@dataclass(kw_only=True)
+class Backups:
+    """Reads each descriptor and topology once."""
+
+    config: Config
+    vaults: Mapping[str, Vault]
+    verifier: Verifier
+    catalog: Catalog
+    reporter: Reporter
+    warnings: list[str] = field(default_factory=list)
+    """What went wrong while reading, such as a descriptor that had to come from another vault."""
+    descriptors: dict[str, Descriptor] = field(default_factory=dict)
+    topologies: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
+
+    def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
+        """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.
+
+        Args:
+            with_removed: include the sources that were removed from the cluster or the configuration.
+
+        Raises:
+            NoSuchPoint: no source matches.
+            PreflightFailed: the recovery point is incomplete, and the request does not accept that.
+        """
+        catalog = self.catalog
+        if request.point != LATEST:
+            return select_point(catalog.find(request.point), only=only, accept_incomplete=request.accept_data_loss)
+        if not catalog.points:
+            catalog.find(LATEST)  # raises the error that explains the empty catalog
+        expected = None if with_removed else expected_sources_if_any(self.config)
+        selection = select_newest(catalog.points, at=request.at, only=only, expected=expected)
+        problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
+        warnings = (f"there may be newer backups: {problem}" for problem in problems)
+        missing = missing_point_warnings(catalog.missing, selection.chosen, request.at, only)
+        return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
+
+    def in_configured_vaults(self) -> Backups:
+        """Return the backups without the copies in vaults that are no longer configured."""
+        return replace(self, catalog=self.catalog.restrict_to_vaults(self.vaults))
+
+    def add_recovered(self, points: Iterable[str]) -> None:
+        """Make the results of recovery steps the newest points of the catalog."""
+        known = {point.id for point in self.catalog.points}
+        recovered = (read_recovered_point(point) for point in points if point not in known)
+        self.catalog = replace(self.catalog, points=(*recovered, *self.catalog.points))
+
+    def descriptor(self, point: Point) -> Descriptor:
+        if point.id not in self.descriptors:
+            self.descriptors[point.id] = point.recovered or open_descriptor(
+                point, self.vaults, self.verifier, self.warnings.append
+            )
+        return self.descriptors[point.id]
+
+    def copies(self, chosen: Iterable[SelectedSource]) -> SourceCopies:
+        """Return the copies that a restore may read, with the details that only the full descriptors have."""
+        return SourceCopies(entry for choice in chosen for entry in choice.point.usable(self.all_copies(choice)))
+
+    def all_copies(self, choice: SelectedSource) -> list[SourceEntry]:
+        """Return all copies of a source, available or not."""
+        entries = [entry for entry in self.descriptor(choice.point).sources if entry.name == choice.source.name]
+        if choice.source.ok:
+            return entries
+        return [kind_of(entry).restorer.complete(entry, choice, self) if entry.stored else entry for entry in entries]
+
+    def topology(self, sources: SourceCopies) -> dict[str, Any]:
+        """Return what the sources record about the old cluster's machines."""
+
+        def read(name: str) -> dict[str, Any]:
+            return kind_of(sources[name]).restorer.read_topology(self.vaults, sources[name])
+
+        topology: dict[str, Any] = {}
+        for name in sources:
+            key = name, sources[name].archive
+            if key not in self.topologies:
+                self.topologies[key] = sources.with_fallback(partial(read, name), self.warnings.append)
+            topology |= self.topologies[key]
+        return topology
+
+    def planned(self, plan: RestorePlan) -> list[SelectedSource]:
+        """Return the sources of a plan, or raise ``NoSuchPoint`` if one is no longer available."""
+        sources = []
+        for planned in plan.sources:
+            point = self.catalog.find(planned.point)
+            source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
+            if source is None:
+                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume")
+            sources.append(SelectedSource(source, point))
+        require_configured_vaults(sources, self.vaults)
+        return sources
+
+    def context(self, plan: RestorePlan, stack: ExitStack, *, restore_id: str = "") -> RestoreContext:
+        """Return what the steps of a plan need in order to run."""
+        sources = self.copies(self.planned(plan))
+        return RestoreContext(
+            plan=plan,
+            config=self.config,
+            vaults=self.vaults,
+            catalog=self.catalog,
+            sources=sources,
+            topology=self.topology(sources),
+            reporter=self.reporter,
+            stack=stack,
+            restore_id=restore_id,
+        )
+
+    def recover(self, context: RestoreContext, record: Callable[[RestoreEntry], None] = lambda _: None) -> None:
+        """Run the recovery steps of a plan, and add their points and their warnings."""
+
+        def collect_warnings(entry: RestoreEntry) -> None:
+            record(entry)
+            if isinstance(entry, StepMessage) and entry.message_type == "warning":
+                self.warnings.append(str(entry.value))
+
+        PlanExecutor(context, collect_warnings).run(context.plan.recovery_steps)
+        self.add_recovered(point for result in context.results_of(RecoveredPoints) for point in result.points)
+
+
+def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Backups:
+    """Read the catalog, and check that it has the points that the user expects."""
+    # Before the vaults are listed: a backup that ends in between would look missing.
+    recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
+    with process.thread_pool(1, "catalog") as pool:
+        listing = pool.submit(site.read_catalog, from_vault=request.from_vault)
+        _import_restorers()
+        catalog = listing.result()
+    catalog = replace(catalog, missing=missing_points(site.config.cluster.name, catalog, recorded, site.verifier))
+    for expected in request.expect_points:
+        require_point(catalog, expected)
+    can_detect_rollback = request.expect_points or any(record.archives for record in recorded.values())
+    if catalog.points and request.point == LATEST and not can_detect_rollback:
+        reporter.note(
+            f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
+            " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
+        )
+    vaults = ConfiguredVaults({**site.vaults, RECOVERED: RECOVERED_FILES})
+    return Backups(config=site.config, vaults=vaults, verifier=site.verifier, catalog=catalog, reporter=reporter)
+
+
+def _import_restorers() -> list[Restorer]:
+    """Import what a restore without a cluster needs. That takes about as long as listing the vaults."""
+    return [kind.restorer for kind in KINDS.values() if not kind.needs_cluster]
+
+
+def remove_unused_recoveries() -> None:
+    """Delete the recovered points that no running or interrupted restore needs."""
+    remove_recovered_points(lambda: points_in_use(datetime.now(UTC) - RESUME_PERIOD))
+
+
+def other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSource]) -> list[str]:
+    """Return a warning if ``--from-vault`` does not cover all selected sources."""
+    others = sorted({choice.source.name for choice in selected if choice.source.vault != request.from_vault})
+    if not (request.from_vault and others):
+        return []
+    return [f"not backed up to vault {request.from_vault}, so read from other vaults: {', '.join(others)}"]

@@ -1,1 +1,0 @@
-"""Planning a restore: from the user's request and the backup to a list of steps."""

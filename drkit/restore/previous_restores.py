@@ -1,0 +1,57 @@
+"""Which earlier restore ``--resume`` and ``drkit teardown`` refer to.
+
+The functions take a target's restores, newest first. A later partial restore never hides one that creates servers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from drkit.common.config.model import Config
+from drkit.steps.restore_journal import RestoreHistory, journal_paths, read_histories, read_history
+
+
+def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreHistory]:
+    """Return this cluster's restores to one or all targets that were started on this machine, newest first.
+
+    Args:
+        strict: raise ``PreflightFailed`` if the newest journal is unreadable, so that no older one takes its place.
+    """
+    paths = journal_paths(target)
+    if strict and paths:
+        read_history(paths[0])
+    return [history for history in read_histories(paths) if history.plan.cluster == config.cluster.name]
+
+
+def find_resumable(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+    """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
+    return next((history for history in (*restores[:1], *_rebuilds(restores)[:1]) if not history.finished), None)
+
+
+def find_destroyable(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+    """Return the restore that a teardown deletes: the latest that created servers, then incomplete ones.
+
+    An older successful restore is never chosen, so a second teardown cannot delete the live cluster.
+    """
+    candidates = _rebuilds(restores) or restores[:1]
+    if not candidates:
+        return None
+    latest = candidates[0]
+    return next(filter(_is_incomplete, candidates), latest) if latest.removed else latest
+
+
+def find_conflicting(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+    """Return a restore that left an incomplete cluster whose names a new restore would need."""
+    last = next((history for history in _rebuilds(restores) if not history.plan.request.is_rehearsal), None)
+    return last if last and _is_incomplete(last) else None
+
+
+def _is_incomplete(history: RestoreHistory) -> bool:
+    """Return whether a restore, or its deletion, was started but not completed."""
+    if history.finished:
+        return history.destroyed and not history.removed
+    return bool(history.steps)
+
+
+def _rebuilds(restores: Iterable[RestoreHistory]) -> list[RestoreHistory]:
+    return [history for history in restores if history.plan.machines and not history.plan.is_provisional]

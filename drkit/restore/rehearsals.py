@@ -1,0 +1,172 @@
+"""Listing and removing rehearsals: restores that run beside the live cluster, take no traffic, and expire."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+
+from pydantic import Field
+
+from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import BULK_LIMITS
+from drkit.common.config.model import Config
+from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
+from drkit.common.progress import Reporter
+from drkit.common.values import Timestamp, Value
+from drkit.providers import factory
+from drkit.providers.provider import Provider, ResourceResult
+from drkit.restore.previous_restores import read_previous
+from drkit.restore.request_checks import get_target
+from drkit.restore.teardown import destroy_restore, read_points, require_unused
+from drkit.steps.restore_journal import RestoreHistory, RunStatus, StatusEntry
+from drkit.steps.target_lock import lock_target
+from drkit.target.admin_api import find_existing_api_host, open_api_access
+from drkit.target.machines import target_ssh_settings
+from drkit.target.rehearsal_namespaces import delete_namespaces, reap_namespaces
+from drkit.vault.site import Site
+
+
+class ActiveRehearsal(Value):
+    """A rehearsal that was started on this machine and has not been removed."""
+
+    restore: str
+    target: str
+    expires: Timestamp
+    finished: bool
+
+
+class ActiveRehearsals(Value):
+    """The result of ``drkit rehearse list``, newest first."""
+
+    rehearsals: tuple[ActiveRehearsal, ...]
+
+
+class StoppedRehearsals(Value):
+    """The result of ``drkit rehearse stop``, by target."""
+
+    reaped: dict[str, tuple[ResourceResult, ...]]
+    failed: dict[str, str] = Field(default_factory=dict)
+    """The errors on targets that are known to have an expired rehearsal."""
+    skipped: tuple[str, ...] = ()
+    """The other targets that could not be checked."""
+    exit_code: int = 0
+
+
+def list_rehearsals(config: Config) -> ActiveRehearsals:
+    """Return the rehearsals that this machine's journals record."""
+    rehearsals = (
+        ActiveRehearsal(
+            restore=history.restore_id, target=history.plan.target, expires=expires, finished=history.succeeded
+        )
+        for history, expires in _read_active(config)
+    )
+    return ActiveRehearsals(rehearsals=tuple(rehearsals))
+
+
+def stop_rehearsals(site: Site, target: str, reporter: Reporter) -> StoppedRehearsals:
+    """Remove the rehearsals that this machine has started on a target, whether they have expired or not.
+
+    Raises:
+        TargetNotEmpty: a restore to the target is running, or a rehearsal is in production.
+    """
+    config, removed = site.config, list[ResourceResult]()
+    settings = get_target(config, target)
+    with lock_target(target):
+        for history, _ in _read_active(config, target):
+            if settings.creates_servers and history.plan.machines:
+                provider = factory.create_provider(config, target, reporter)
+                require_unused(config, provider, history.restore_id, lambda: read_points(site, reporter))
+                removed += destroy_restore(config, provider, history.restore_id)
+                continue
+            if history.plan.namespaces:
+                with _connect(config, target) as api:
+                    removed += delete_namespaces(api, history.restore_id)
+            else:
+                reporter.warn(f"rehearsal {history.restore_id} used your own hosts or databases: clear them yourself")
+            history.journal.append(StatusEntry(status=RunStatus.REMOVED))
+    return StoppedRehearsals(reaped={target: tuple(removed)})
+
+
+def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter: Reporter) -> StoppedRehearsals:
+    """Remove the expired rehearsals of one target or, without one, of all. Needs no vault.
+
+    Among all targets, an error is a failure only if this machine started a rehearsal there that has expired. Otherwise
+    the target may simply not exist yet.
+    """
+    if target:
+        return StoppedRehearsals(reaped={target: reap_target(config, target, now, reporter)})
+    reaped, failed, skipped, exit_code = {}, {}, [], 0
+    for name in config.targets:
+        try:
+            reaped[name] = reap_target(config, name, now, reporter)
+        except DrkitError as error:
+            if _read_expired(config, name, now):
+                reporter.warn(f"{name}: an expired rehearsal may still exist: {error.message}")
+                failed[name], exit_code = error.message, exit_code or error.exit_code
+            else:
+                reporter.note(f"cannot check {name} (no rehearsal was started from this machine): {error.message}")
+                skipped.append(name)
+    return StoppedRehearsals(reaped=reaped, failed=failed, skipped=tuple(sorted(skipped)), exit_code=exit_code)
+
+
+def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) -> tuple[ResourceResult, ...]:
+    """Delete the expired rehearsals of one target, whichever machine started them. Idempotent.
+
+    Raises:
+        TargetNotEmpty: a restore to the target is running.
+        DrkitError: a request to the provider or the API server failed.
+    """
+    settings = get_target(config, target)
+    if not settings.supports_rehearsals:
+        return ()
+    with lock_target(target):
+        if settings.creates_servers:
+            removed = tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))
+        else:
+            with _connect(config, target) as api:
+                removed = tuple(reap_namespaces(api, now))
+        for history in _read_expired(config, target, now):
+            history.journal.append(StatusEntry(status=RunStatus.REMOVED))  # even if another machine deleted it
+        return removed
+
+
+def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator[ResourceResult]:
+    """Delete the provider resources of expired rehearsals, whichever machine started them.
+
+    Raises:
+        TargetNotEmpty: a rehearsal is in production and was skipped. The others were deleted.
+    """
+    refusals = []
+    failures: list[ProviderFailed] = []
+    for restore_id in provider.expired_rehearsals(now):
+        try:
+            yield from destroy_restore(config, provider, restore_id)
+        except TargetNotEmpty as error:
+            refusals.append(error)
+        except ProviderFailed as error:
+            failures.append(error)  # the other rehearsals cost money too
+    if failures:
+        first = failures[0]
+        raise ProviderFailed("\n".join(failure.message for failure in failures), first.hint, code=first.code) from first
+    if refusals:
+        raise refusals[0]
+
+
+def _read_active(config: Config, target: str = "") -> Iterator[tuple[RestoreHistory, datetime]]:
+    for history in read_previous(config, target):
+        if (expires := history.plan.request.expires) and not history.removed:
+            yield history, expires
+
+
+def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreHistory]:
+    return [history for history, expires in _read_active(config, target) if expires <= now]
+
+
+@contextmanager
+def _connect(config: Config, target: str) -> Iterator[KubeApi]:
+    ssh = target_ssh_settings(config.targets[target].ssh, config.cluster.ssh, creates_servers=False)
+    with ExitStack() as stack:
+        access, _ = open_api_access(find_existing_api_host(config, target, ssh, stack), stack)
+        yield connect(access, BULK_LIMITS)

@@ -1,0 +1,68 @@
+"""Checks of a restore's request that need no vault."""
+
+from __future__ import annotations
+
+import difflib
+
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Target
+from drkit.common.errors import ConfigurationError, UsageError
+from drkit.providers.resource_planner import EXAMPLE_SERVER
+from drkit.sources.kinds import find_kind
+from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
+
+
+def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
+    """Raise ``UsageError`` if the options contradict each other."""
+    if resuming and request.has_plan_options:
+        raise UsageError("--resume continues the interrupted plan; omit the options that would change it")
+    if request.at and request.point != LATEST:
+        raise UsageError("--point and --at cannot be combined")
+    if request.paths and not (
+        len(request.only) == 1 and find_kind(request.only[0]).restorer.has_paths(request.only[0])
+    ):
+        raise UsageError("--path needs exactly one volume: --only volumes/NAMESPACE/CLAIM")
+    if request.volumes not in {"", FROM_BACKUP, KEEP_EXISTING}:
+        raise UsageError(f"--volumes {request.volumes}: expected backup or existing")
+    if request.old_is_dead and request.switch_off:
+        raise UsageError("--old-is-dead and --switch-off cannot be combined")
+    if request.is_rehearsal and (request.volumes or request.replace_servers):
+        raise UsageError("a rehearsal takes nothing over from the live cluster; omit --volumes and --replace")
+
+
+def check_restore_request(config: Config, request: RestoreRequest, *, resuming: bool = False) -> None:
+    """Raise ``UsageError`` if the options contradict each other or the target."""
+    check_options(request, resuming=resuming)
+    target = get_target(config, request.target)
+    if target.databases_only and request.is_rehearsal:
+        raise UsageError(f"{request.target} has only databases, and a rehearsal needs a cluster")
+    if target.databases_only and request.has_cluster_options:
+        raise UsageError(
+            "--mode, --namespace, --replace, --old-is-dead, --switch-off, --volumes:"
+            f" {request.target} has only databases, so these options do not apply"
+        )
+    if request.replace_servers and not target.creates_servers:
+        raise UsageError(f"--replace: target {request.target} uses existing servers, which keep their names")
+
+
+def get_target(config: Config, to: str) -> Target:
+    """Return the target named ``to``.
+
+    Raises:
+        ConfigurationError: the target is not configured.
+    """
+    target = config.targets.get(to)
+    if target is None:
+        if similar := difflib.get_close_matches(to, list(config.targets), n=1, cutoff=0.8):
+            raise ConfigurationError(f"targets: there is no target {to}", f"did you mean --to {similar[0]}?")
+        configured = ", ".join(config.targets) or "none"
+        # Backups record these settings only with cluster.token.
+        example = ", ".join(f"{key}: {value}" for key, value in EXAMPLE_SERVER.items())
+        servers = "" if config.cluster.token else f",\n    {example}"
+        raise ConfigurationError(
+            f"targets: there is no target {to} (configured: {configured})",
+            "add it under targets, as a database or as a cluster:\n"
+            f"  {to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}\n"
+            f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}{servers}}}",
+        )
+    return target

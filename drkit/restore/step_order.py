@@ -1,0 +1,67 @@
+"""The order of a restore: the phases that the kinds of source have filled, and the steps that belong to no kind."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from drkit.restore.fencing import Fence
+from drkit.restore.provision import CheckApi, provision_steps
+from drkit.restore.traffic_cutover import dns_steps, traffic_steps
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.step import Step
+
+
+def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
+    """Return all steps of the plan, each with the steps that it waits for."""
+    graph, phases, request = _Graph(), draft.steps, draft.request
+    # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
+    takes_over = draft.mode.is_rebuild and not request.is_rehearsal
+    fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
+
+    # The old servers' names can be reused only once those servers are off.
+    fenced = graph.add(fence if request.replace_servers else ())
+    machines = graph.add(provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft), after=fenced)
+    nodes = graph.add(phases[RestorePhase.NODES], after=machines)
+    objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
+    data = graph.add(phases[RestorePhase.DATA], after=objects) + graph.add(phases[RestorePhase.EXTERNAL_DATA])
+    data = graph.add(phases[RestorePhase.SERVER_DATA], after=data)
+    data = graph.add(phases[RestorePhase.OWNERS], after=data)
+
+    # Otherwise the old cluster runs until the data is verified.
+    if fence and not fenced:
+        data = fenced = graph.add(fence, after=data)
+    # Each of these needs the fence directly: a resumed restore repeats the fence, but not the completed steps after it.
+    data = graph.add(phases[RestorePhase.OLD_STORAGE], after=data, always=fenced)
+    data = graph.add(phases[RestorePhase.OLD_STORAGE_DATA], after=data, always=fenced)
+    data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced)
+    resumed = graph.add(phases[RestorePhase.RESUME], after=data, always=fenced)
+
+    verified = graph.add(phases[RestorePhase.FINAL_STATE], after=resumed)
+    if takes_over:
+        serving = graph.add(traffic_steps(draft), after=resumed)
+        graph.add(dns_steps(draft), after=verified + serving)
+    return tuple(graph.steps)
+
+
+class _Graph:
+    def __init__(self) -> None:
+        self.steps: list[Step] = []
+
+    def add(
+        self, steps: Sequence[Step], *, after: tuple[str, ...] = (), always: tuple[str, ...] = ()
+    ) -> tuple[str, ...]:
+        """Add a phase, and return the ids of the steps that end it.
+
+        Args:
+            after: what a step waits for unless it names its own needs.
+            always: what every step waits for.
+        """
+        for step in steps:
+            self.steps.append(step.replace(needs=tuple(dict.fromkeys((step.needs or after) + always))))
+        needed = {need for step in steps for need in step.needs}
+        return tuple(step.id for step in steps if step.id not in needed) or after
+
+
+def _connect_steps(draft: PlanDraft) -> list[Step]:
+    uses_cluster = any(steps for phase, steps in draft.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
+    return [CheckApi()] if uses_cluster else []

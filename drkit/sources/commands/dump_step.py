@@ -1,0 +1,182 @@
+"""The step that loads the dump of a command source into its workload, and compares the record counts."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeClient, get_if_exists
+from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.errors import RestoreFailed, SourceFailed
+from drkit.common.text_format import join_truncated, printable
+from drkit.common.values import Ref
+from drkit.common.waiting import NotReady, poll, wait_for
+from drkit.sources.commands.details import CommandDetails
+from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
+from drkit.sources.objects.restore.refused_objects import CONTINUE_HINT, may_omit_data, refusal_lookup
+from drkit.sources.objects.restore.suspend_workloads import resume_patch
+from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
+from drkit.steps.request import FROM_BACKUP, RestoreMode
+from drkit.steps.step import RestorePlan, Step, StepCall
+from drkit.steps.step_results import StepResult
+from drkit.target.admin_api import admin_api
+from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.descriptor import SourceEntry
+
+_START_SECONDS = 600.0
+_START_POLL_SECONDS = 2.0
+_RECREATE_SECONDS = 20.0
+"""How long a StatefulSet may take to replace a refused claim from its template."""
+_MAX_LISTED_TABLES = 5
+_NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
+
+
+class LoadedDump(StepResult):
+    """The number of rows, keys or documents after the load."""
+
+    records: int = 0
+
+
+class LoadDump(Step):
+    """Starts a suspended workload ahead of its clients. The data of a running one is saved first."""
+
+    action = "load-dump"
+    title = "load the dump in a pod of {workload}"
+    limit = VOLUME_LIMIT
+    blocks_only_dependents = True
+    loads_source = True
+
+    workload: Ref
+
+    @property
+    def subject(self) -> str:
+        return self.source.partition("/")[2]
+
+    def run(self, call: StepCall) -> LoadedDump:
+        retry = call.context.retry_command(self.source)
+        try:
+            return self._load_and_compare(call, retry)
+        except SourceFailed as error:
+            if error.transient:
+                raise
+            refused = isinstance(error, _PrerequisiteRefused)
+            # Unless the server cannot start at all, its clients would be resumed on an empty database.
+            if call.context.plan.mode.is_rebuild and not may_omit_data(call, refused=refused):
+                raise RestoreFailed(f"{self.source}: {error.message}", CONTINUE_HINT) from error
+            if refused:
+                retry = f"stop its clients, restore the refused object, then: {retry}"
+            call.partial(self.source, reason="; ".join(error.message.splitlines()), retry=retry)
+            return LoadedDump()
+
+    def _load_and_compare(self, call: StepCall, retry: str) -> LoadedDump:
+        api, entry, plan, source = admin_api(call), self._source_config(call), call.context.plan, call.source
+        is_new = plan.mode.is_rebuild or bool(plan.namespaces)
+        pod = self._start_workload(api, entry, call) if is_new else find_workload_pod(api, entry)
+        _require_own_storage(pod, plan)
+        save = _save_policy(pod, plan)
+        with pod.replace_data(
+            lambda write: stream_archive(call.vault, source, write, call.task),
+            size=source.size,
+            details=CommandDetails.of(source),
+            save=save,
+        ) as warnings:
+            for warning in warnings:
+                call.warn(f"{source.name}: {printable(warning)}")
+            result = _compare_counts(pod, call, source, retry=retry, allow_partial=save != "required")
+        if is_new and entry.path and pod.claims():
+            # The application started on an empty database, and may have cached what it found.
+            path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
+            api.delete(path, uid=pod.pod["metadata"]["uid"])
+        return result
+
+    def _source_config(self, call: StepCall) -> CommandSourceConfig:
+        """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
+        entry = CommandDetails.of(call.source).settings
+        for configured in call.context.config.command_sources:
+            if (configured.source, configured.preset) == (self.source, entry.preset):
+                entry = configured
+        return entry.model_copy(update={"workload": str(self.workload)})
+
+    def _start_workload(self, api: KubeClient, entry: CommandSourceConfig, call: StepCall) -> WorkloadPod:
+        namespace, name = self.workload
+        claims = CommandDetails.of(call.source).claims
+        needed = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
+        for plural in ("deployments", "statefulsets", "daemonsets"):
+            path = needed[f"{plural}.apps/{name}"] = f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"
+            if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
+                api.patch(path, patch)
+        refusal = refusal_lookup(call.context)
+        for label, path in needed.items():
+            reason = refusal(f"manifests/{namespace}/{label}")
+            if reason and not poll(partial(get_if_exists, api, path), seconds=_RECREATE_SECONDS):
+                raise _PrerequisiteRefused(f"{label} was refused: {reason}")
+        return wait_for(
+            f"a ready pod of {self.workload}",
+            lambda: _find_ready_pod(api, entry),
+            seconds=_START_SECONDS,
+            interval=_START_POLL_SECONDS,
+            error=SourceFailed,
+        )
+
+
+def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+    if _is_original(pod, plan):
+        # With other sources in the plan, --accept-data-loss may have been given for one of those.
+        return "optional" if plan.accepts_further_loss and len(plan.sources) == 1 else "required"
+    # A new workload has no data, unless it got a volume that outlived the old cluster.
+    return "optional" if plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP else "never"
+
+
+def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
+    return plan.mode is RestoreMode.PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values()
+
+
+def _compare_counts(
+    pod: WorkloadPod, call: StepCall, source: SourceEntry, *, retry: str, allow_partial: bool
+) -> LoadedDump:
+    """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
+    if pod.entry.commands:
+        call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
+        return LoadedDump(unverified=True)
+    expected, actual = CommandDetails.of(source).counts, pod.count()
+    missing = [
+        f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
+        for table, count in expected.items()
+        if actual.get(table, -1) < count
+    ]
+    listed = join_truncated(missing, _MAX_LISTED_TABLES)
+    if missing and (pod.preset.exact or expected.keys() - actual.keys()):
+        if not any(actual.values()):
+            raise SourceFailed(f"empty after the load: {listed}")
+        if not allow_partial:
+            raise SourceFailed(f"after the load, {listed} (--accept-data-loss keeps such a result)")
+        call.partial(source.name, reason=listed, retry=retry)
+    elif missing:
+        call.warn(f"{source.name}: {listed}; the rest may have expired")
+    compared = () if missing else (f"counts of {pod.preset.unit}",)
+    return LoadedDump(records=sum(actual.values()), unverified=bool(missing), compared=compared)
+
+
+def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
+    """Keep a copy of a workload from overwriting the original's data, which is newer and may be in use."""
+    if _is_original(pod, plan):
+        return  # the user has confirmed that the original is overwritten
+    shared = _NETWORK_STORAGE | {"hostPath"} if plan.mode is RestoreMode.PARTIAL else _NETWORK_STORAGE
+    for volume in fields.items(pod.pod, "spec", "volumes"):
+        if volume["name"] in pod.data_volumes() and shared & volume.keys():
+            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
+
+
+class _PrerequisiteRefused(SourceFailed):
+    """The workload of a dump, or one of its claims, could not be applied."""
+
+
+def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+    try:
+        pod = find_workload_pod(api, entry)
+        if not fields.has_condition(pod.pod, "Ready"):
+            raise NotReady(f"pod {entry.namespace}/{fields.name(pod.pod)} is not ready")
+        pod.probe()
+    except SourceFailed as error:
+        raise NotReady(error.message) from error
+    return pod

@@ -1,0 +1,210 @@
+"""Planning the nodes of a rebuilt cluster: which machine replaces which node, and the order in which they start."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from drkit.cluster.k3s import DatastoreType
+from drkit.common.config.sections import Server
+from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
+from drkit.sources.k3s.details import DatastoreDetails, ServerFilesDetails
+from drkit.sources.k3s.referenced_files import missing_file_warning
+from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles
+from drkit.sources.k3s.restore.node_steps import (
+    InstallK3s,
+    JoinCluster,
+    LabelNodes,
+    MarkMachine,
+    RemoveStaleObjects,
+    RestoreDatastore,
+    ResumeWorkloads,
+    StartApi,
+    StartServer,
+)
+from drkit.sources.k3s.restore.unpack_files import unpack_node_files
+from drkit.sources.objects.details import ExportDetails
+from drkit.steps.extraction import ExtractCall
+from drkit.steps.plan_contents import PlannedMachine
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.request import RestoreMode
+from drkit.steps.restorer import Restorer
+from drkit.target.infrastructure import SSH, provider_name
+from drkit.target.machines import assign_old_nodes, server_step_id
+from drkit.vault.points.archive_reader import open_checked, read_json_archive
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
+
+_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+
+
+class DatastoreRestorer(Restorer):
+    """The datastore is restored as a part of the first server; see ``NodeRestorer``."""
+
+    rebuilds = RestoreMode.ETCD
+    needs_rebuild = True
+
+
+class TopologyRestorer(Restorer):
+    """The topology needs no step: it tells the other steps what to create."""
+
+    describes_cluster = True
+    needs_rebuild = True
+
+    def plan(self, draft: PlanDraft) -> None:
+        draft.used_sources += [source.name for source in draft.of_kind("topology")]
+
+    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
+        return read_json_archive(vaults, source)
+
+
+class NodeRestorer(Restorer):
+    """Plans all nodes, including those whose files were not backed up."""
+
+    describes_cluster = True
+    needs_rebuild = True
+    unpacks = True
+
+    def plan(self, draft: PlanDraft) -> None:
+        datastore = None
+        if draft.mode is RestoreMode.ETCD:
+            datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
+        draft.machines = _choose_machines(draft)
+        files = {machine: _choose_files(draft, machine) for machine in draft.machines}
+        if datastore:
+            _check_server_count(draft, datastore)
+            _check_token(draft, files[draft.machines[0]])
+        prepared = _prepare_machines(draft, files)
+        started = _start_first_server(draft, datastore, prepared[draft.machines[0]])
+        draft.add(RestorePhase.NODES, LabelNodes(), *_join_nodes(draft, datastore, started, prepared))
+        draft.add(RestorePhase.RESUME, ResumeWorkloads(rehearsal_expires=draft.request.expires))
+
+    def node_of(self, source: SourceEntry) -> str:
+        return source.name.partition("/")[2]
+
+    def extract(self, extraction: ExtractCall) -> None:
+        with extraction.directory() as directory, open_checked(extraction.vault, extraction.source) as reader:
+            unpack_node_files(reader, directory)
+
+
+def _prepare_machines(draft: PlanDraft, files: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
+    """Return, for each machine, the step after which k3s may start on it."""
+    add, version = partial(draft.add, RestorePhase.NODES), _k3s_version(draft)
+    marked = {machine: add(MarkMachine(machine=machine), server_step_id(machine.name)) for machine in files}
+    installed = {machine: add(InstallK3s(machine=machine, version=version), marked[machine]) for machine in files}
+    prepared = {}
+    for machine, source in files.items():
+        step = WriteNodeFiles(machine=machine, source=source, with_token=draft.mode is RestoreMode.ETCD)
+        # Every node's configuration may refer to the new address of any other node.
+        # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
+        prepared[machine] = add(step, *marked.values(), installed[machine])
+    return prepared
+
+
+def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepared: str) -> str:
+    add, machine = partial(draft.add, RestorePhase.NODES), draft.machines[0]
+    if datastore is None:
+        return add(StartServer(machine=machine, fresh=True), prepared)
+    restored = add(RestoreDatastore(machine=machine, datastore=datastore), prepared)
+    api_started = add(StartApi(machine=machine), restored)
+    cleaned = add(RemoveStaleObjects(), api_started)
+    return add(StartServer(machine=machine), cleaned)
+
+
+def _join_nodes(
+    draft: PlanDraft, datastore: DatastoreType | None, started: str, prepared: Mapping[PlannedMachine, str]
+) -> list[str]:
+    """Servers with embedded etcd join one at a time. Agents wait for all servers, but not for each other."""
+    after = [started]
+    for role in ("server", "agent"):
+        one_at_a_time = role == "server" and datastore in {None, DatastoreType.EMBEDDED_ETCD}
+        joined: list[str] = []
+        for machine in draft.machines[1:]:
+            if machine.role == role:
+                needs = joined[-1:] if one_at_a_time and joined else after
+                joined.append(draft.add(RestorePhase.NODES, JoinCluster(machine=machine), *needs, prepared[machine]))
+        after = joined or after
+    return after
+
+
+def _choose_machines(draft: PlanDraft) -> list[PlannedMachine]:
+    target, provider = draft.request.target, provider_name(draft.request.target, draft.target)
+    old_servers, old_agents = _old_node_names(draft)
+    servers, agents = _machine_names(draft.target.servers), _machine_names(draft.target.agents)
+    if not servers and provider != SSH:
+        servers, agents = old_servers, agents or old_agents
+    if not servers:
+        raise ConfigurationError(
+            f"targets.{target}.servers: expected the names of the machines that will run k3s server",
+            f"add it: targets: {{{target}: {{servers: [k3s-1]}}}}",
+        )
+    if duplicates := sorted(name for name, count in Counter(servers + agents).items() if count > 1):
+        raise ConfigurationError(f"targets.{target}: {', '.join(duplicates)} is listed twice")
+    pairs = (*assign_old_nodes(servers, old_servers), *assign_old_nodes(agents, old_agents))
+    return [
+        PlannedMachine(name=name, role="server" if name in servers else "agent", old_node=node) for name, node in pairs
+    ]
+
+
+def _machine_names(machines: Iterable[str | Server]) -> list[str]:
+    return [machine if isinstance(machine, str) else machine.name for machine in machines]
+
+
+def _old_node_names(draft: PlanDraft) -> tuple[list[str], list[str]]:
+    """Return the names of the old servers and the old agents.
+
+    Without a topology, the nodes are those with backed-up files, and only the datastore's node counts as a server.
+    """
+    nodes = draft.topology.get("nodes") or ()
+    if nodes:
+        servers = sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE in node["labels"])
+        return servers, sorted(str(node["name"]) for node in nodes if _CONTROL_PLANE not in node["labels"])
+    names = [source.name.partition("/")[2] for source in draft.of_kind("server-files")]
+    datastore = draft.sources.get("datastore")
+    server = DatastoreDetails.of(datastore).server if datastore is not None else ""
+    return [server] if server in names else [], [name for name in names if name != server]
+
+
+def _choose_files(draft: PlanDraft, machine: PlannedMachine) -> str:
+    """Return the source with the old node's files or, for a server without one, with those of another server."""
+    node = machine.old_node
+    if own := draft.sources.get(f"server-files/{node}"):
+        draft.warnings += [missing_file_warning(node, path) for path in ServerFilesDetails.of(own).not_archived]
+        return own.name
+    for template in _old_node_names(draft)[0] if machine.role == "server" else ():
+        if other := draft.sources.get(f"server-files/{template}"):
+            reason = f"no files of {node} were backed up" if node else "the old cluster had fewer servers"
+            draft.warn(f"{machine.name}: {reason}; it is set up like {template}")
+            return other.name
+    return ""
+
+
+def _check_server_count(draft: PlanDraft, datastore: DatastoreType) -> None:
+    servers = sum(machine.role == "server" for machine in draft.machines)
+    if datastore is DatastoreType.SQLITE and servers > 1:
+        raise PreflightFailed(
+            f"the datastore is SQLite, which supports only one server, but target {draft.request.target} has {servers}",
+            "configure one server, or restore with --mode manifests",
+        )
+
+
+def _check_token(draft: PlanDraft, files: str) -> None:
+    """Check that the backup has the token that was valid when the snapshot was taken."""
+    if not files:
+        raise NoSuchPoint(
+            "mode etcd needs the cluster's token, and no server's files were backed up",
+            "restore with --mode manifests, or choose another point: drkit points",
+        )
+    if draft.points[files] != draft.points[DATASTORE]:
+        draft.warn(
+            f"the datastore is from {draft.points[DATASTORE]} and its token from {draft.points[files]}: "
+            "the restore will fail if the token changed in between"
+        )
+
+
+def _k3s_version(draft: PlanDraft) -> str:
+    versions = [DatastoreDetails.of(source).k3s for source in draft.of_kind(DATASTORE)]
+    versions += [ExportDetails.of(source).versions.get("kubernetes", "") for source in draft.of_kind("manifests")]
+    return next((version for version in versions if "k3s" in version), "")

@@ -1,0 +1,181 @@
+"""The configuration of each new node, derived from the backed-up files of the node that it replaces."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from drkit.cluster import k3s
+from drkit.cluster.nodes.node import Node
+from drkit.common.config import secrets
+from drkit.sources.k3s import referenced_files
+from drkit.sources.k3s.details import DatastoreDetails
+from drkit.sources.k3s.file_archive import NodeFile, read_node_files
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings, find_cluster_token, find_old_node
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.steps.plan_contents import PlannedMachine
+from drkit.steps.request import RestoreMode
+from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.target.admin_api import ConfiguredApi
+from drkit.target.machines import NewNode, TargetMachines
+from drkit.vault.points.archive_reader import open_checked
+
+DATASTORE = "datastore"
+_PARALLEL_READS = 4
+
+
+class MachineStep(Step):
+    """A step that works on one machine."""
+
+    category = StepCategory.CLUSTER
+
+    machine: PlannedMachine
+
+    @property
+    def subject(self) -> str:
+        return self.machine.name
+
+    def node(self, call: StepCall) -> Node:
+        return call.context.shared(TargetMachines).node(self.machine.name)
+
+    def setup(self, call: StepCall) -> NodeSetup:
+        return call.context.shared(NodeSetups).for_node(self.machine.name)
+
+
+class WriteNodeFiles(MachineStep):
+    """Its source has the files of the old node or, as a template, those of another server."""
+
+    action = "files"
+    title = "rewritten configuration, registries, environment files and custom manifests"
+
+    with_token: bool = False
+
+    def describe(self) -> str:
+        return f"copy token, {self.title}" if self.with_token else f"copy {self.title}"
+
+    @classmethod
+    def prefetch(cls, context: RestoreContext) -> None:
+        context.shared(NodeSetups).old_nodes()
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        for warning in context.shared(NodeSetups).missing_files():
+            if warning not in context.plan.warnings:
+                context.reporter.warn(warning)
+
+    def run(self, call: StepCall) -> ConfiguredApi | None:
+        setup = self.setup(call)
+        install_k3s.write_node_files(self.node(call), setup)
+        for message in setup.notes:
+            call.note(message)
+        return ConfiguredApi(kubeconfig=setup.kubeconfig) if self.machine == call.context.plan.machines[0] else None
+
+
+class NodeSetups:
+    """Reads the old nodes' files and derives each new node's configuration from them. Thread-safe.
+
+    The files contain secrets and are kept in memory only.
+    """
+
+    def __init__(self, context: RestoreContext) -> None:
+        self._context, self._machines = context, context.shared(TargetMachines)
+        self._planned, self._sources = self._machines.planned, context.sources
+        self._fresh = context.plan.mode is RestoreMode.MANIFESTS
+        self.endpoint = ""
+        """The new endpoint of an external datastore; empty to keep the old one."""
+        if (secret := context.target.datastore_endpoint) and not self._fresh:
+            self.endpoint = secrets.fetch(secret, f"targets.{context.plan.target}.datastore_endpoint")
+        self._lock = threading.RLock()
+        self._old_nodes: dict[str, OldNode] = {}
+        self._setups: dict[str, NodeSetup] = {}
+
+    def old_nodes(self) -> dict[str, OldNode]:
+        """Return the old node that each machine replaces, by machine name.
+
+        Raises:
+            VerificationFailed: an archive does not match its checksum.
+        """
+        with self._lock:
+            if not self._old_nodes:
+                steps, topology = self._context.plan.steps_of(WriteNodeFiles), self._context.topology
+                sources = {step.source for step in steps if step.source}
+                with ThreadPoolExecutor(_PARALLEL_READS, "files") as pool:
+                    archives = dict(zip(sources, pool.map(self._read_archive, sources), strict=True))
+                self._old_nodes = {
+                    step.machine.name: find_predecessor(step, topology, archives.get(step.source, {})) for step in steps
+                }
+            return self._old_nodes
+
+    def token(self) -> str:
+        """Return the token that decrypts the datastore's bootstrap data, or raise ``WrongKey``."""
+        old_nodes = self.old_nodes()
+        servers = [old_nodes[name] for name, planned in self._planned.items() if planned.role == "server"]
+        return find_cluster_token(servers, DatastoreDetails.of(self._sources[DATASTORE]).bootstrap)
+
+    def settings(self) -> k3s.K3sSettings:
+        """Return the k3s settings of the node that the first server replaces."""
+        return k3s.parse_settings(self.old_nodes()[self._machines.first].contents)
+
+    def missing_files(self) -> list[str]:
+        """Return a warning for each file that a node's settings refer to but that was not backed up."""
+        warnings = []
+        for name, old in self.old_nodes().items():
+            unit = install_k3s.UNITS[self._planned[name].role]
+            missing = referenced_files.find_referenced_files(old.contents, unit).missing
+            warnings += [referenced_files.missing_file_warning(old.name, reference.path) for reference in missing]
+        return warnings
+
+    def for_node(self, name: str) -> NodeSetup:
+        """Return a machine's configuration. The ``server`` and ``mark`` steps of all machines must be done.
+
+        Raises:
+            SourceFailed: the old node's files cannot be parsed.
+        """
+        with self._lock:
+            if name not in self._setups:
+                rebuild = self._rebuild_settings()
+                self._setups[name] = rewrite_node_config(self.old_nodes()[name], self._machines.machine(name), rebuild)
+            return self._setups[name]
+
+    def cni_comes_from_manifests(self) -> bool:
+        """Return whether the pod network is only installed with the manifests, after all nodes have joined."""
+        return self._fresh and not self.for_node(self._machines.first).flannel
+
+    def _rebuild_settings(self) -> RebuildSettings:
+        new_nodes = {name: self._machines.machine(name) for name in self._planned}
+        pairs = pair_nodes(self._planned, self.old_nodes(), new_nodes)
+        if self._fresh:
+            token = install_k3s.ensure_new_token(self._machines.node(self._machines.first))
+            return RebuildSettings(pairs, etcd=self._uses_embedded_etcd(), token=token, fresh=True)
+        kind = DatastoreDetails.of(self._sources[DATASTORE]).datastore
+        return RebuildSettings(pairs, etcd=kind == "embedded-etcd", token=self.token(), endpoint=self.endpoint)
+
+    def _uses_embedded_etcd(self) -> bool:
+        servers = sum(planned.role == "server" for planned in self._planned.values())
+        original = self.settings()
+        return servers > 1 or original.cluster_init or bool(original.server)
+
+    def _read_archive(self, name: str) -> dict[str, NodeFile]:
+        source = self._sources[name]
+        with open_checked(self._context.vaults[source.vault], source) as reader:
+            return read_node_files(reader)
+
+
+def find_predecessor(step: WriteNodeFiles, topology: Mapping[str, Any], files: Mapping[str, NodeFile]) -> OldNode:
+    """Return the old node that a machine replaces or, for an additional machine, its template."""
+    if step.machine.old_node:
+        return find_old_node(topology, step.machine.old_node, files)
+    template = find_old_node(topology, step.source.partition("/")[2], files)
+    return OldNode(step.machine.name, internal=template.internal, external=template.external, files=files)
+
+
+def pair_nodes(
+    planned: Mapping[str, PlannedMachine], old_nodes: Mapping[str, OldNode], new_nodes: Mapping[str, NewNode]
+) -> tuple[tuple[OldNode, NewNode], ...]:
+    """Pair each old node with its replacement."""
+    # Additional machines come first, so that their template's addresses end up mapped to its real replacement.
+    order = sorted(planned, key=lambda name: bool(planned[name].old_node))
+    return tuple((old_nodes[name], new_nodes[name]) for name in order)

@@ -1,0 +1,177 @@
+"""The objects that a restore applies: those of the backup, selected, renamed and adapted to the target."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+
+from drkit.cluster.kube import fields, restorable
+from drkit.cluster.kube.api import Object, Resource
+from drkit.common.clock import format_timestamp
+from drkit.common.errors import PreflightFailed
+from drkit.common.values import Ref
+from drkit.providers import naming
+from drkit.sources.k3s.restore import stale_objects
+from drkit.sources.objects import partial_manifests, read_export
+from drkit.sources.objects.apply_order import TypedObject
+from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.restore.apply import Transform
+from drkit.sources.objects.restore.isolation import (
+    RehearsalFilter,
+    find_backup_secrets,
+    find_mentions,
+    rename_in_objects,
+)
+from drkit.sources.objects.restore.object_selection import (
+    MANIFESTS_SOURCE,
+    SpooledObjects,
+    parse_selector,
+    select_objects,
+    spool_objects,
+)
+from drkit.sources.objects.restore.suspend_workloads import (
+    ObjectIdentity,
+    find_database_clients,
+    find_database_references,
+    find_volume_users,
+    object_identity,
+    select_workloads,
+)
+from drkit.sources.volumes.volume_claims import Claim
+from drkit.steps.request import RestoreRequest
+from drkit.steps.step import RestoreContext
+from drkit.target.machines import TargetMachines
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import SourceEntry
+
+_BLOCK_BYTES = 256 * 1024
+
+
+def object_selectors(request: RestoreRequest) -> list[str]:
+    """Return the values of ``--only`` that select individual objects: ``manifests/NAMESPACE/KIND/NAME``."""
+    return [selector for selector in request.only if selector.startswith(f"{MANIFESTS_SOURCE}/")]
+
+
+def selected_namespaces(request: RestoreRequest) -> list[str]:
+    """Return the original namespaces of the individually selected objects."""
+    return sorted({selector.split("/")[1] for selector in object_selectors(request)})
+
+
+class BackedUpObjects:
+    """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe."""
+
+    def __init__(self, context: RestoreContext) -> None:
+        self._vaults, self._sources, self._stack = context.vaults, context.sources, context.stack
+        self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
+        self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
+        """A map from old to new namespace names."""
+        self._lock = threading.Lock()
+        self._loaded: SpooledObjects | None = None
+        self._rehearsal_filter: RehearsalFilter | None = None
+        self.warnings: list[str] = []
+        """Names the kinds that come from older exports. Valid after ``load``."""
+
+    @property
+    def source(self) -> SourceEntry:
+        return self._sources[MANIFESTS_SOURCE]
+
+    def load(self) -> SpooledObjects:
+        """Return the selected objects, with namespaces renamed.
+
+        Raises:
+            VerificationFailed: the archive does not match its checksum.
+            NoSuchPoint: a requested object is not in the backup.
+            RestoreFailed: there is not enough temporary space.
+        """
+        with self._lock:
+            if self._loaded is None:
+                self._loaded = self._stack.enter_context(
+                    spool_objects(self._read_selected(), renamed=self.namespaces.values())
+                )
+            return self._loaded
+
+    def _read_all(self) -> Iterator[TypedObject]:
+        source = self.source
+        with open_checked(self._vaults[source.vault], source) as reader:
+            yield from read_export.read_raw_objects(reader.read, ExportDetails.of(source))
+            while reader.read(_BLOCK_BYTES):
+                pass
+        yield from partial_manifests.earlier_objects(self._vaults, source, self.warnings.append)
+
+    def _read_selected(self) -> Iterator[TypedObject]:
+        objects = self._read_all()
+        if self._selectors:
+            # A provisioned volume may have been deleted since, or be in use elsewhere, so the user has to name it.
+            named = {selector.name for selector in self._selectors}
+            objects = (
+                (kind, obj)
+                for kind, obj in select_objects(objects, self._selectors)
+                if kind.namespaced or not restorable.provisioner(obj) or fields.name(obj) in named
+            )
+        return rename_in_objects(objects, self.namespaces) if self.namespaces else objects
+
+    def of_kinds(self, *kinds: Resource) -> list[Object]:
+        loaded, resources = self.load(), {(kind.group, kind.plural) for kind in kinds}
+        return [loaded.load(entry) for entry in loaded.entries if (entry.kind.group, entry.kind.plural) in resources]
+
+    def find_cnpg_cluster(self, cluster: Ref) -> Object:
+        """Return a backed-up CloudNativePG Cluster, or raise ``PreflightFailed``."""
+        for obj in self.of_kinds(stale_objects.CLUSTERS):
+            if (obj["metadata"].get("namespace"), obj["metadata"]["name"]) == (cluster.namespace, cluster.name):
+                return obj
+        raise PreflightFailed(
+            f"the manifests have no Cluster {cluster}, so it cannot be recreated",
+            "choose a recovery point whose manifests include it, or exclude its databases",
+        )
+
+    def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Claim]) -> frozenset[ObjectIdentity]:
+        """Return the workloads that must not start before the data is restored.
+
+        Args:
+            hosts: the host names of external databases.
+            claims: the claims whose files will be restored.
+        """
+        clusters, poolers = self.of_kinds(stale_objects.CLUSTERS), self.of_kinds(stale_objects.POOLERS)
+        secrets = self.of_kinds(stale_objects.SECRETS)
+        workloads = self.of_kinds(*stale_objects.WORKLOADS)
+        references = find_database_references(clusters, poolers, secrets, hosts)
+        dependents = find_database_clients(workloads, references, self.of_kinds(stale_objects.CONFIG_MAPS), secrets)
+        selected = select_workloads(workloads, dependents | find_volume_users(workloads, claims))
+        return frozenset(object_identity(workload) for workload in (*selected.workloads, *selected.replica_sets))
+
+    def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:
+        """Return the filter for a rehearsal. ``provider_labels`` must be the same on every call.
+
+        The entire archive is scanned, because the selection may include drkit's Secrets without the jobs that use them.
+        """
+        with self._lock:
+            if self._rehearsal_filter is None:
+                jobs = (item for item in self._read_all() if item[1].get("kind") in {"CronJob", "Job"})
+                self._rehearsal_filter = RehearsalFilter(
+                    find_backup_secrets(obj for _, obj in rename_in_objects(jobs, self.namespaces)),
+                    in_live_cluster=bool(self.namespaces),
+                    provider_labels=tuple(provider_labels.items()),
+                )
+            return self._rehearsal_filter
+
+    def old_namespace_warnings(self) -> list[str]:
+        """Return a warning for each object whose text appears to refer to a renamed namespace."""
+        if not self.namespaces:
+            return []
+        loaded = self.load()
+        return [
+            f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"
+            for entry in loaded.entries
+            if (paths := find_mentions(loaded.load(entry), self.namespaces))
+        ]
+
+
+def admission_filter(context: RestoreContext) -> Transform:
+    """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
+    move = partial(stale_objects.move_static_volume, successors=context.shared(TargetMachines).successors())
+    if expires := context.request.expires:
+        labels = naming.mark_created(context.restore_id, expires=format_timestamp(expires))
+        isolate = context.shared(BackedUpObjects).rehearsal_filter(labels)
+        return lambda obj: isolate(move(obj))
+    return lambda obj: stale_objects.without_volumes(move(obj), context.plan.pending.replaced_volumes)

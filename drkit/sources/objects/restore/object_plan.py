@@ -1,0 +1,71 @@
+"""Planning the restore of Kubernetes objects, and extracting them."""
+
+from __future__ import annotations
+
+from drkit.common.errors import VerificationFailed
+from drkit.sources.objects import partial_manifests, read_export
+from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.restore.backed_up_objects import object_selectors, selected_namespaces
+from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, parse_selector
+from drkit.sources.objects.restore.object_steps import (
+    ApplyManifests,
+    ApplyPatches,
+    ApplySelectedObjects,
+    RestoreOwners,
+    VerifyObjects,
+)
+from drkit.steps.extraction import ExtractCall
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.request import RestoreMode
+from drkit.steps.restorer import DescriptorReader, Restorer
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.selection import SelectedSource
+
+
+class ObjectRestorer(Restorer):
+    """Applies the exported objects or, in mode ``etcd``, compares the restored datastore with them."""
+
+    rebuilds = RestoreMode.MANIFESTS
+    describes_cluster = True
+    unpacks = True
+
+    def plan(self, draft: PlanDraft) -> None:
+        if draft.mode is not RestoreMode.ETCD:
+            draft.add(RestorePhase.OBJECTS, ApplyManifests() if draft.mode.is_rebuild else _apply_selected(draft))
+            draft.add(RestorePhase.OWNERS, RestoreOwners())
+        if not draft.mode.is_rebuild:
+            return
+        patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.patches else []
+        if MANIFESTS_SOURCE in draft.sources:
+            draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *patched)
+        else:
+            draft.warn("no manifests were backed up: object counts are not compared")
+
+    def source_selector(self, selector: str) -> str:
+        return selector.partition("/")[0]
+
+    def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
+        earlier = []
+        for older in partial_manifests.select_earlier(choice, backups.catalog.points, backups.vaults):
+            try:
+                copies = backups.descriptor(older.point).sources
+            except VerificationFailed as error:
+                backups.warnings.append(f"cannot complete the manifests from {older.point.id}: {error.message}")
+            else:
+                earlier += [copy for copy in copies if (copy.name, copy.vault) == (entry.name, older.source.vault)]
+        return partial_manifests.with_earlier(entry, earlier)
+
+    def extract(self, extraction: ExtractCall) -> None:
+        source = extraction.source
+        earlier = partial_manifests.earlier_files(extraction.vaults, source, extraction.warn)
+        with open_checked(extraction.vault, source) as reader:
+            read_export.extract_export(reader.read, ExportDetails.of(source), extraction.output, earlier)
+
+
+def _apply_selected(draft: PlanDraft) -> ApplySelectedObjects:
+    selectors = [str(parse_selector(selector)) for selector in object_selectors(draft.request)]
+    for namespace in selected_namespaces(draft.request):
+        draft.require_own_namespace(namespace)
+        draft.namespaces.append(dict(draft.request.namespaces).get(namespace, namespace))
+    return ApplySelectedObjects(objects=", ".join(selector.partition("/")[2] for selector in selectors))

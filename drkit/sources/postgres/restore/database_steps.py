@@ -1,0 +1,274 @@
+"""The steps that restore roles and databases, through a connection string or inside a CloudNativePG pod."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
+from tempfile import gettempdir
+from typing import Any, ClassVar
+
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.common.redaction import mask
+from drkit.common.values import Ref
+from drkit.sources.objects.restore.refused_objects import AppliedObjects
+from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.load.load_dump import RefusedObject
+from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.staging_database import application_name
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, check_database
+from drkit.sources.postgres.stored_dump import read_globals
+from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
+from drkit.steps.step_results import StepResult
+from drkit.target.admin_api import admin_api
+
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
+
+
+class CreatedCluster(AppliedObjects):
+    """The result of the step that recreates a CloudNativePG cluster. It is ``skipped`` if the Cluster was refused."""
+
+    unmasked = ("cluster",)
+
+    cluster: Ref
+    cloned: bool = False
+
+
+class _ServerStep(Step):
+    runs_on_clone: ClassVar[bool] = False
+    """A clone of a recovered server has its roles and databases already."""
+
+    cluster: Ref | None = None
+    """The CloudNativePG cluster; None for a server that is reached through a connection string."""
+
+    def run(self, call: StepCall) -> StepResult | None:
+        for created in call.context.results_of(CreatedCluster):
+            if created.cluster == self.cluster and (created.skipped or (created.cloned and not self.runs_on_clone)):
+                return StepResult(skipped=True)
+        return self.run_on_server(call)
+
+    @abstractmethod
+    def run_on_server(self, call: StepCall) -> StepResult | None: ...
+
+    def destination(self, call: StepCall, database: str) -> RestoreDestination:
+        if self.cluster is None:
+            return call.context.shared(_external_databases)[database]
+        session = application_name(call.context.restore_id)
+        return PrimaryDestination(admin_api(call), PostgresCluster(*self.cluster), database, session)
+
+
+class CreateRoles(_ServerStep):
+    """Creates all roles of its source, or only those that the databases need."""
+
+    action = "roles"
+    title = "create missing roles"
+
+    all_roles: bool = True
+
+    @property
+    def subject(self) -> str:
+        return str(self.cluster or self.source)
+
+    def run_on_server(self, call: StepCall) -> StepResult:
+        context, servers, needed = call.context, self._servers(call), None
+        if not self.all_roles:
+            sources = (context.sources[load.source] for load in planned_loads(context.plan, None))
+            needed = {role for source in sources for role in DumpDetails.of(source).roles}
+            if not any(load_and_verify.missing_roles(server, needed) for server in servers):
+                return StepResult()
+
+        def report(item: RefusedObject) -> None:
+            call.partial(item.what, reason=item.reason, retry=item.retry)
+
+        script, on_refusal = read_globals(call.vault, call.source), None if context.request.strict else report
+        created = []
+        for server in servers:
+            created += load_and_verify.create_roles(server, script, needed, on_refusal, call.warn)
+        return StepResult(roles_created=tuple(created))
+
+    def _servers(self, call: StepCall) -> Collection[RestoreDestination]:
+        if self.cluster:
+            return [self.destination(call, "postgres")]
+        databases = call.context.shared(_external_databases).values()
+        return {database.dsn.server_address: database for database in databases}.values()
+
+
+class DatabaseStep(_ServerStep):
+    """A step that works on one database."""
+
+    limit = ConcurrencyLimit("databases", PARALLEL_LOADS)
+
+    database: str
+    """The database's name in its cluster, or in the target's configuration."""
+
+    @property
+    def subject(self) -> str:
+        return f"{self.cluster}/{self.database}" if self.cluster else self.database
+
+    def target(self, call: StepCall) -> TargetDatabase:
+        return TargetDatabase(self.destination(call, self.database), call.source)
+
+
+class CreateDatabase(DatabaseStep):
+    """Also makes the checks that the preflight cannot make for a server inside the cluster."""
+
+    action = "create"
+    title = "create a staging database, unless the database exists"
+
+    def run_on_server(self, call: StepCall) -> None:
+        database = self.target(call)
+        if self.cluster:
+            # Empty on a retry too: the restore puts nothing under the final name before the load step.
+            check_database(database, must_be_empty=True, accept_incomplete=call.context.request.accept_data_loss)
+        for difference in load_and_verify.create_database(database):
+            call.warn(difference)
+
+
+class LoadedDatabase(StepResult):
+    """The tables and sequences whose data PostgreSQL refused, each with its number of rows."""
+
+    missing: tuple[tuple[str, int], ...]
+
+
+class LoadDatabase(DatabaseStep):
+    """Names each object that PostgreSQL refuses, and loads the rest."""
+
+    action = "load"
+    title = "load the dump into the staging database, or into the empty one"
+    loads_source = True
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Check all external databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
+        loads, destinations = planned_loads(context.plan, None), context.shared(_external_databases)
+        if missing := sorted({load.database for load in loads} - destinations.keys()):
+            raise PreflightFailed(
+                f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
+                f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
+            )
+        for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
+            if load.id not in context.results:
+                source = context.sources[load.source]
+                context.vaults[source.vault].prefetch(source.archive, source.path)
+                context.stack.callback(context.vaults[source.vault].drop_prepared)
+        problems: list[DrkitError] = []
+        for load in loads:
+            try:
+                check_database(
+                    TargetDatabase(destinations[load.database], context.sources[load.source]),
+                    must_be_empty=load.id not in context.started,
+                    accept_incomplete=context.request.accept_data_loss,
+                )
+            except (TargetNotEmpty, PreflightFailed) as error:
+                problems.append(error)
+        if problems:
+            first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
+            raise type(first)("\n".join(error.message for error in problems), first.hint)
+
+    def run_on_server(self, call: StepCall) -> LoadedDatabase:
+        context, database = call.context, self.target(call)
+        origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
+        # Two databases with one session each use as much CPU as one database with two sessions.
+        sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
+        result = load_and_verify.load_dump(
+            database, origin, sessions=sessions, resumed=call.is_retry, strict=context.request.strict
+        )
+        _warn(call, database, result.warnings)
+        for item in result.refused:
+            call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.retry)
+        return LoadedDatabase(missing=tuple(result.missing.items()))
+
+
+class AnalyzeDatabase(DatabaseStep):
+    """Has a limit of its own, so that it runs while rows are counted."""
+
+    action = "analyze"
+    title = "collect planner statistics"
+    limit = ConcurrencyLimit("statistics", PARALLEL_LOADS)
+    runs_on_clone = True
+
+    def run_on_server(self, call: StepCall) -> None:
+        database = self.target(call)
+        _warn(call, database, load_and_verify.analyze_database(database))
+
+
+class VerifyDatabase(DatabaseStep):
+    """Allows for the rows that the load has reported as refused."""
+
+    action = "verify"
+    title = "compare row counts, and any checksums, with the backup"
+    category = StepCategory.VERIFICATION
+    runs_on_clone = True
+
+    def run_on_server(self, call: StepCall) -> StepResult:
+        database, details = self.target(call), DumpDetails.of(call.source)
+        loads = [result for result in call.inputs if isinstance(result, LoadedDatabase)]
+        # The journal masks secrets, even inside names.
+        reported = {mask(name): rows for load in loads for name, rows in load.missing}
+        names = (*details.tables, *details.sequence_values)
+        missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
+        _warn(call, database, load_and_verify.verify_database(database, missing))
+        has_checksums = any("checksum" in table for table in details.tables.values())
+        by_content = has_checksums and not any(missing.values())
+        compared = "row counts and checksums" if by_content else "row counts"
+        call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
+        if by_content:
+            return StepResult(compared=("row counts", "table checksums"))
+        return StepResult(compared=("row counts",), not_compared=("table checksums",))
+
+
+class RenameDatabase(DatabaseStep):
+    """Publishes a verified database."""
+
+    action = "rename-database"
+    title = "give the staging database its final name"
+
+    def run_on_server(self, call: StepCall) -> None:
+        load_and_verify.rename_database(self.target(call))
+
+
+class RestoreProperties(DatabaseStep):
+    """Missing privileges cause only a warning."""
+
+    action = "settings"
+    title = "restore the database's owner, privileges, settings and comment"
+
+    def run_on_server(self, call: StepCall) -> None:
+        for difference in load_and_verify.restore_properties(self.target(call), resumed=call.is_retry):
+            call.warn(difference)
+
+
+def planned_loads(plan: RestorePlan, cluster: Ref | None) -> list[LoadDatabase]:
+    """Return the loads into a CloudNativePG cluster or, with None, into external servers."""
+    return [load for load in plan.steps_of(LoadDatabase) if load.cluster == cluster]
+
+
+def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str, dict[str, Any]]:
+    """Return the details of the databases that ``planned_loads`` restore, by name."""
+    return {load.database: context.sources[load.source].details for load in planned_loads(context.plan, cluster)}
+
+
+def pending_hosts(context: RestoreContext) -> tuple[str, ...]:
+    """Return the external database hosts and the Services (``NAMESPACE/NAME``) whose clients must wait for data."""
+    hosts = {database.dsn.parameters.get("host", "") for database in context.shared(_external_databases).values()}
+    remote = sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/"))
+    return (*remote, *map(str, context.plan.pending.services))
+
+
+def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
+    section, session = f"targets.{context.plan.target}.databases", application_name(context.restore_id)
+    bin_dirs = tuple(context.config.postgresql.bin_dirs)
+    return {
+        entry.name: NetworkDatabase(replace(read_dsn(entry, section), application=session), None, bin_dirs)
+        for entry in context.target.databases
+    }
+
+
+def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        call.warn(f"{database.destination.database}: {warning}")

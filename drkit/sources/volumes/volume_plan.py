@@ -1,0 +1,116 @@
+"""Planning the restore of volumes, and extracting their files.
+
+A claim that is filled or reattached becomes part of ``PendingData``. That is why its workloads are suspended.
+"""
+
+from __future__ import annotations
+
+import re
+import stat
+from collections.abc import Iterator, Sequence
+
+from drkit.cluster.nodes.inventory import LocalNode
+from drkit.common.errors import UsageError
+from drkit.common.values import Ref
+from drkit.sources.objects.restore.backed_up_objects import selected_namespaces
+from drkit.sources.volumes.old_volumes import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
+from drkit.sources.volumes.volume_files import ArchiveSubset, list_volume_files
+from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes, VerifyVolume
+from drkit.steps.extraction import ExtractCall
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.request import FROM_BACKUP
+from drkit.steps.restorer import Restorer
+from drkit.target.infrastructure import HETZNER
+from drkit.vault.points.descriptor import SourceEntry
+
+_UNPACK_VOLUME_SCRIPT = """set -e; umask 077; cd "$1"; shift
+tar --extract --file=- --no-same-owner --no-same-permissions
+chmod -R u+rwX,go= .
+for name; do rm -- "./$name"; done
+sync -f ."""
+
+
+class VolumeRestorer(Restorer):
+    """Decides where the data of each claim comes from: the volume that outlived the cluster, or the backup."""
+
+    def plan(self, draft: PlanDraft) -> None:
+        old = draft.shared(OldVolumes)
+        _plan_old_volumes(draft, old)
+        for source in draft.of_kind("volumes"):
+            claim = Ref.parse(source.name.partition("/")[2])
+            if source.name in draft.selected:
+                require_workload_copy(draft, source)
+                _plan_files(draft, source, claim, old)
+            elif draft.mode.is_rebuild and claim not in old.reused:
+                draft.warn(f"{source.name} is skipped: its volume will be empty")
+        for claim, users in _claims_without_backup(draft):
+            if claim not in old.reused:
+                used_by = f", used by {', '.join(users)}" if users else ""
+                draft.warn(f"the volume {claim} has no backup and will be empty{used_by}")
+                if users:
+                    draft.empty.append(str(claim))
+
+    def has_paths(self, selector: str) -> bool:
+        return re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", selector) is not None
+
+    def extract(self, extraction: ExtractCall) -> None:
+        """Unpack only files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
+        if not extraction.paths:
+            extraction.write_archive()
+            return
+        files = list_volume_files(extraction.vault, extraction.source, extraction.paths)
+        types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
+        plain = {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
+        subset = ArchiveSubset(extraction.vault, extraction.source, plain)
+        with extraction.directory() as directory:
+            argv = ["sh", "-c", _UNPACK_VOLUME_SCRIPT, "sh", str(directory.absolute()), *subset.link_targets]
+            LocalNode(str(extraction.output)).pipe(argv, subset.blocks(), size=subset.size)
+
+
+def require_workload_copy(draft: PlanDraft, source: SourceEntry) -> None:
+    """Raise ``UsageError`` if a rehearsal in the live cluster would load a source into the live workload."""
+    namespace = source.name.split("/")[1]
+    if draft.request.is_rehearsal and not draft.mode.is_rebuild and namespace not in selected_namespaces(draft.request):
+        raise UsageError(f"a rehearsal of {source.name} needs a copy of its workload: add --only manifests/{namespace}")
+
+
+def _plan_old_volumes(draft: PlanDraft, old: OldVolumes) -> None:
+    draft.pending.claims += old.reused
+    draft.pending.replaced_volumes += [volume.name for volume in old.replaced.values()]
+    volumes = [volume for volume in old.reused.values() if volume.driver == HETZNER_DRIVER]
+    if volumes and draft.target.provider == HETZNER:
+        draft.pending.reattached_volumes += [int(volume.handle) for volume in volumes]
+        names = ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
+        draft.add(RestorePhase.OLD_STORAGE, ReattachVolumes(volumes=names))
+
+
+def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolumes) -> None:
+    survivor, request = old.reused.get(claim), draft.request
+    if survivor and survivor.driver == HETZNER_DRIVER:
+        draft.warn(f"{source.name} is not loaded: Hetzner volume {survivor.handle} has newer data; {USE_BACKUP_HINT}")
+        return
+    if old.has_no_replacement(claim):
+        draft.skip(source.name, f"nothing provisions a replacement for the static volume {old.replaced[claim].name}")
+        draft.empty.append(str(claim))
+        return
+    claim = request.renamed(claim)
+    draft.pending.claims.append(claim)
+    phase = RestorePhase.OLD_STORAGE_DATA if survivor else RestorePhase.DATA
+    if not draft.mode.is_rebuild or (survivor and request.volumes == FROM_BACKUP):
+        draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
+        if request.volumes == FROM_BACKUP:
+            draft.overwrites.append(source.name)
+    else:
+        loaded = draft.add(phase, LoadVolume(source=source.name, claim=claim, survived=survivor is not None))
+        draft.add(phase, VerifyVolume(source=source.name, claim=claim), loaded)
+
+
+def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str]]]:
+    """Yield each claim that no source covers or whose source always failed, with the workloads that use it."""
+    if draft.cluster_backup is None:
+        return
+    for volume in draft.cluster_backup.volumes:
+        yield Ref(volume.namespace, volume.claim), volume.used_by
+    for source in draft.cluster_backup.sources:
+        if source.kind in {"volumes", "command"} and source.name not in draft.sources:
+            yield Ref.parse(source.name.partition("/")[2]), ["a workload whose backup never succeeded"]

@@ -1,0 +1,280 @@
+"""The steps that restore and verify the files of volumes.
+
+A claim normally gets its volume when its first pod is scheduled. No pod may run yet, so drkit sets the
+scheduler's annotation ``volume.kubernetes.io/selected-node`` itself. It selects the replacement of the old node, so
+volumes that shared a node stay together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
+from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common.config.sections import Server
+from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
+from drkit.common.values import Ref
+from drkit.common.waiting import NotReady, wait_for
+from drkit.sources.volumes import volume_archive, volume_claims
+from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.volume_merge import format_names, merge_files
+from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
+from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, Step, StepCall, StepCategory
+from drkit.steps.step_results import StepResult
+from drkit.target.admin_api import admin_api
+from drkit.target.infrastructure import Infrastructure
+from drkit.target.machines import TargetMachines
+from drkit.vault.points.archive_reader import ChecksumReader, open_checked
+
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+LOADING_ANNOTATION = "drkit.dev/loading"
+"""On a claim: the volume was empty when the named restore began to fill it, so that restore may start over."""
+_BIND_SECONDS = 600.0
+"""Includes the time for the provisioner to start in a new cluster."""
+_BLOCK_BYTES = 256 * 1024
+_BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
+
+VOLUME_LIMIT = ConcurrencyLimit("volumes", PARALLEL_LOADS)
+
+
+class _ClaimStep(Step):
+    limit = VOLUME_LIMIT
+
+    claim: Ref
+
+    @property
+    def subject(self) -> str:
+        return str(self.claim)
+
+    def report_missing_claim(self, call: StepCall) -> bool:
+        """Make the step partial and return True if its claim does not exist."""
+        if get_if_exists(admin_api(call), claim_path(self.claim)) is not None:
+            return False
+        retry = f"create the claim, then: {call.context.retry_command(self.source)}"
+        call.partial(self.source, reason=f"claim {self.claim} not found", retry=retry)
+        return True
+
+    @contextmanager
+    def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
+        """Yield the claim's directory, after provisioning and mounting its volume if necessary."""
+        api, machines = admin_api(call), call.context.shared(TargetMachines)
+        old_node = VolumeDetails.of(call.source).node
+        try:
+            with ExitStack() as stack:
+                preferred = choose_node(inventory.list_nodes(api), machines.successors().get(old_node, old_node))
+                _bind_claim(api, self.claim, preferred)
+                access = ClaimAccess(api, self.claim, cache(lambda name: _connect(name, call, stack)))
+                with access.open(writable=True, preferred_node=preferred) as directory:
+                    if machines.planned and not directory.is_mount:  # a new node has no static volumes yet
+                        directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+                    yield directory
+        except SourceFailed as error:
+            if error.transient:
+                raise
+            raise RestoreFailed(error.message, error.hint or "fix the cause, then continue with --resume") from error
+
+
+class LoadVolume(_ClaimStep):
+    """Fills an empty volume."""
+
+    action = "load-volume"
+    title = "provision the volume on the replacement node and unpack its files"
+    loads_source = True
+
+    survived: bool = False
+    """The claim is bound to its old volume."""
+
+    def describe(self) -> str:
+        return "mount the old volume; unpack the backup only if it is empty" if self.survived else self.title
+
+    def run(self, call: StepCall) -> StepResult:
+        if self.report_missing_claim(call):
+            return StepResult(skipped=True)
+        api, path, restore_id = admin_api(call), claim_path(self.claim), call.context.restore_id
+        with self.open_claim(call) as directory:
+            node = directory.node
+            was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
+            if not was_interrupted and _has_files(node, directory.path):
+                return self._keep_files(call, directory)
+            api.patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: restore_id}}})
+            _unpack(call, directory)
+            directory.require_mounted()
+            if directory.is_unpinned and len(call.context.plan.machines) > 1:
+                call.warn(f"{self.source} is a hostPath with its files only on {node.name}: pin its pods to that node")
+        admin_api(call).patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: None}}})
+        return StepResult()
+
+    def _keep_files(self, call: StepCall, directory: VolumeDirectory) -> StepResult:
+        if call.is_retry and list_volume(directory.node, directory.path).digest == VolumeDetails.of(call.source).digest:
+            return StepResult()
+        if not self.survived:
+            raise RestoreFailed(
+                f"the volume of {self.claim} is not empty; nothing was changed",
+                "stop what writes to it and move its files away, then continue with --resume",
+            )
+        call.warn(f"{self.source} is not loaded: its volume still has its files")
+        return StepResult(skipped=True)
+
+
+class VerifiedVolume(StepResult):
+    """The number of files that were read back."""
+
+    files: int = 0
+
+
+class VerifyVolume(_ClaimStep):
+    """Reads the volume as a backup would."""
+
+    action = "verify-volume"
+    title = "read the files back; compare names, contents, owners, modes, times and attributes"
+    category = StepCategory.VERIFICATION
+
+    def run(self, call: StepCall) -> VerifiedVolume:
+        if any(result.skipped for result in call.inputs):
+            return VerifiedVolume(skipped=True)
+        source = call.source
+        with self.open_claim(call) as directory:
+            actual = list_volume(directory.node, directory.path)
+        if actual.digest == VolumeDetails.of(source).digest:
+            return VerifiedVolume(files=actual.files, compared=("volume files",))
+        # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
+        with call.vault.open(source.archive, source.path) as reader:
+            expected = volume_archive.list_archive(ChecksumReader(reader, source))
+        differences = volume_archive.diff_listings(expected, actual) or ["the archive does not match its descriptor"]
+        raise VerificationFailed(
+            f"{source.name} differs from the backup: {', '.join(differences)}",
+            f"check what writes to {directory.path} on {directory.node.name}, then continue with --resume",
+        )
+
+
+class MergeFiles(_ClaimStep):
+    """Restores files into a volume that has files of its own."""
+
+    action = "merge-files"
+    loads_source = True
+
+    paths: tuple[str, ...] = ()
+
+    def describe(self) -> str:
+        return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
+
+    def run(self, call: StepCall) -> StepResult:
+        if self.report_missing_claim(call):
+            return StepResult(skipped=True)
+        request = call.context.request
+        prefer = FROM_BACKUP if request.is_rehearsal else request.volumes  # a rehearsal's namespace is its own
+        with self.open_claim(call) as directory:
+            count, others = merge_files(directory, call.vault, call.source, self.paths or (".",), prefer=prefer)
+        call.note(f"{self.source}: files restored: {count}")
+        if others:
+            call.warn(f"{self.source}: kept what was added or changed since the backup: {format_names(others)}")
+        return StepResult(unverified=bool(others) and prefer == KEEP_EXISTING)
+
+
+class ReattachVolumes(Step):
+    """Frees ``PendingData.reattached_volumes`` from the old servers."""
+
+    action = "reattach-volumes"
+    title = "take over Hetzner volumes: {volumes}"
+
+    volumes: str
+
+    def run(self, call: StepCall) -> None:
+        infrastructure = call.context.shared(Infrastructure)
+        infrastructure.provider.take_over_volumes(infrastructure.desired)
+
+
+def _unpack(call: StepCall, directory: VolumeDirectory) -> None:
+    source = call.source
+    with open_checked(call.vault, source) as reader:
+        blocks = _report_progress(iter(lambda: reader.read(_BLOCK_BYTES), b""), call, source.size)
+        try:
+            directory.node.pipe(volume_archive.replace_command(directory.path), blocks, size=source.size)
+        except SourceFailed as error:
+            while not error.transient and reader.read(_BLOCK_BYTES):
+                pass  # a damaged archive makes tar fail before its checksum is known
+            raise
+
+
+def _connect(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
+    machines, target = call.context.shared(TargetMachines), call.context.target
+    if machines.planned:
+        return next((machines.node(name) for name, node in machines.node_names().items() if node == node_name), None)
+    members = inventory.merge_members((), inventory.list_nodes(admin_api(call)))
+    addresses = {member.name: member.address for member in members}
+    for host in (*target.servers, *target.agents):
+        if isinstance(host, Server) and host.address:
+            addresses[host.name] = host.address
+    if node_name not in addresses:
+        return None
+    node = connect_node(node_name, addresses[node_name], machines.ssh)
+    if isinstance(node, SshNode):
+        stack.callback(node.close)
+    return node
+
+
+def _bind_claim(api: KubeApi, claim: Ref, node_name: str) -> None:
+    """Have the claim's volume provisioned, and raise ``RestoreFailed`` unless it is bound in time."""
+
+    def check_bound() -> None:
+        obj = get_if_exists(api, claim_path(claim))
+        if obj is None:
+            raise RestoreFailed(f"claim {claim} not found", "apply it, then continue with --resume")
+        if name := fields.text(obj, "spec", "volumeName"):
+            volumes = list_if_served(api, volume_claims.VOLUMES)
+            if any(fields.name(volume) == name and fields.mapping(volume, "spec", "claimRef") for volume in volumes):
+                return
+        elif not fields.text(obj, "metadata", "annotations", SELECTED_NODE):
+            # On every round: a CSI provisioner removes the annotation after a failure.
+            patch_if_exists(api, claim_path(claim), {"metadata": {"annotations": {SELECTED_NODE: node_name}}})
+        raise NotReady
+
+    hint = "check kubectl describe pvc and the provisioner's log, then continue with --resume"
+    wait_for(f"a volume for {claim} on {node_name}", check_bound, seconds=_BIND_SECONDS, error=RestoreFailed, hint=hint)
+
+
+def choose_node(nodes: list[Object], preferred: str) -> str:
+    """Return the preferred node if it exists, otherwise the first schedulable one.
+
+    Raises:
+        RestoreFailed: no node is schedulable.
+    """
+    by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
+    if preferred in by_name:
+        return preferred
+    for name, spec in sorted(by_name.items()):
+        taints = {taint.get("effect") for taint in spec.get("taints") or []}
+        if not spec.get("unschedulable") and not taints & _BLOCKING_TAINT_EFFECTS:
+            return name
+    raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
+
+
+def list_volume(node: Node, path: str) -> volume_archive.VolumeListing:
+    """List the files under a directory on a node, or raise ``SourceFailed``."""
+    return volume_archive.read_from_node(node, volume_archive.archive_command(path), volume_archive.list_archive)
+
+
+def _has_files(node: Node, path: str) -> bool:
+    command = volume_archive.first_entry_command(path)
+    return bool(volume_archive.read_from_node(node, command, lambda output: output.read(_BLOCK_BYTES)))
+
+
+def _report_progress(blocks: Iterator[bytes], call: StepCall, size: int) -> Iterator[bytes]:
+    sent = 0
+    for block in blocks:
+        sent += len(block)
+        call.task.update(sent, size)
+        yield block
+
+
+def claim_path(claim: Ref) -> str:
+    """Return a claim's path in the API."""
+    return f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}"

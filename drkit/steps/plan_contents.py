@@ -1,0 +1,51 @@
+"""What a plan says besides its steps: the sources, the machines, and the data that workloads must wait for."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from drkit.common.values import Ref
+
+Role = Literal["server", "agent"]
+
+
+@dataclass(frozen=True)
+class PlannedSource:
+    """A source that the restore reads, with its recovery point, age in seconds and size in bytes."""
+
+    source: str
+    point: str
+    age: int
+    size: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlannedMachine:
+    """A machine of the new cluster."""
+
+    name: str
+    """The name in the configuration and the plan. The provider may use another name if this one is still taken."""
+    role: Role
+    old_node: str = ""
+    """The node that the machine replaces; empty for an additional machine."""
+
+
+@dataclass(kw_only=True)
+class PendingData:
+    """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill.
+
+    The workloads that use any of it stay suspended until the step ``resume-workloads``;
+    ``drkit.sources.objects.restore.suspend_workloads`` finds them.
+    """
+
+    claims: list[Ref] = field(default_factory=list)
+    services: list[Ref] = field(default_factory=list)
+    workloads: list[Ref] = field(default_factory=list)
+    """The workloads that get a dump."""
+    clusters: list[Ref] = field(default_factory=list)
+    """The CloudNativePG clusters that are recreated."""
+    replaced_volumes: list[str] = field(default_factory=list)
+    """The PersistentVolumes that are not restored, so that their claims get new ones."""
+    reattached_volumes: list[int] = field(default_factory=list)
+    """The provider's ids of the old volumes that the new cluster takes over."""

@@ -1,0 +1,118 @@
+"""A plan in the making. Each restorer adds its steps to phases, and ``drkit.restore.step_order`` orders those."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, TypeVar, cast
+
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Target
+from drkit.common.errors import UsageError
+from drkit.steps.plan_contents import PendingData, PlannedMachine
+from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.steps.step import Step
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
+
+T = TypeVar("T")
+
+
+class RestorePhase(Enum):
+    """A part of a restore. A step waits for the phases before its own, unless it names the steps that it needs."""
+
+    NODES = auto()
+    """Turn the new machines into a running cluster."""
+    OBJECTS = auto()
+    """Apply Kubernetes objects. The workloads that need ``PendingData`` are suspended."""
+    DATA = auto()
+    """Load and verify data in the cluster."""
+    EXTERNAL_DATA = auto()
+    """Load and verify data outside the cluster. This phase waits for no other."""
+    SERVER_DATA = auto()
+    """Start database servers that run as workloads, and load their data."""
+    OWNERS = auto()
+    """Hand objects back to their operators."""
+    OLD_STORAGE = auto()
+    """Take over the old cluster's storage. From here on, the old cluster is fenced."""
+    OLD_STORAGE_DATA = auto()
+    """Load data into that storage."""
+    APPLICATION_DATA = auto()
+    """Load data through workloads that must not run beside the old cluster."""
+    RESUME = auto()
+    """Resume the suspended workloads."""
+    FINAL_STATE = auto()
+    """Complete the running cluster, and compare it with the backup. DNS changes only after this."""
+
+
+@dataclass(kw_only=True)
+class PlanDraft:
+    """What a restorer can know while it plans, and what it has decided. ``RestorePlan`` describes the decisions."""
+
+    config: Config
+    request: RestoreRequest
+    mode: RestoreMode
+    sources: Mapping[str, SourceEntry]
+    """The available sources by name, including those that were not requested."""
+    points: Mapping[str, str]
+    """The recovery point id of each source."""
+    selected: Collection[str]
+    """The names of the requested sources."""
+    topology: Mapping[str, Any] = field(default_factory=dict)
+    cluster_backup: Descriptor | None = None
+    """The recovery point that has the cluster's objects."""
+
+    steps: defaultdict[RestorePhase, list[Step]] = field(default_factory=lambda: defaultdict(list))
+    used_sources: list[str] = field(default_factory=list)
+    machines: list[PlannedMachine] = field(default_factory=list)
+    namespaces: list[str] = field(default_factory=list)
+    pending: PendingData = field(default_factory=PendingData)
+    empty: list[str] = field(default_factory=list)
+    """The storage that has no backup, and is empty when its workloads resume."""
+    overwrites: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    risks: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    _shared: dict[object, Any] = field(default_factory=dict, init=False)
+
+    @property
+    def target(self) -> Target:
+        return self.config.targets[self.request.target]
+
+    def of_kind(self, kind: str) -> list[SourceEntry]:
+        """Return the available sources of one kind, sorted by name."""
+        return [source for _, source in sorted(self.sources.items()) if source.kind == kind]
+
+    def selected_of_kind(self, kind: str) -> list[SourceEntry]:
+        return [source for source in self.of_kind(kind) if source.name in self.selected]
+
+    def add(self, phase: RestorePhase, step: Step, *needs: str) -> str:
+        """Add a step that waits for the steps with these ids, and return its own id."""
+        self.steps[phase].append(step.replace(needs=needs))
+        if step.source:
+            self.used_sources.append(step.source)
+        return step.id
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(text)
+
+    def skip(self, source: str, reason: str) -> None:
+        """Leave out a requested source."""
+        self.skipped.append(source)
+        self.warn(f"{source} is skipped: {reason}")
+
+    def shared(self, decide: Callable[[PlanDraft], T]) -> T:
+        """Return a decision that several restorers depend on. It is made once."""
+        if decide not in self._shared:
+            self._shared[decide] = decide(self)
+        return cast("T", self._shared[decide])
+
+    def require_own_namespace(self, namespace: str) -> None:
+        """Raise ``UsageError`` if a rehearsal would write to this namespace of the live cluster."""
+        is_renamed = namespace in dict(self.request.namespaces)
+        if self.request.is_rehearsal and self.mode is RestoreMode.PARTIAL and not is_renamed:
+            raise UsageError(
+                f"a partial rehearsal runs in the live cluster and needs new namespaces: --namespace {namespace}=NEW"
+            )

@@ -1,0 +1,132 @@
+"""What the user requests of a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum, auto
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import ConfigDict, Field
+
+from drkit.common.errors import UsageError
+from drkit.common.values import Ref, Timestamp, Value
+
+LATEST = "latest"
+FROM_BACKUP, KEEP_EXISTING = "backup", "existing"
+
+
+class RestoreMode(StrEnum):
+    """What a restore does to its target."""
+
+    ETCD = auto()
+    """Rebuild the cluster from its datastore, with the same identity."""
+    MANIFESTS = auto()
+    """Rebuild the cluster from its exported objects, with a fresh identity."""
+    PARTIAL = auto()
+    """Restore selected items into a running cluster."""
+    DATABASES = auto()
+    """Restore what needs no cluster."""
+
+    @property
+    def is_rebuild(self) -> bool:
+        return self in {RestoreMode.ETCD, RestoreMode.MANIFESTS}
+
+
+class RestoreRequest(Value):
+    """The options of a restore. The plan carries this value to the steps, the journal and the report.
+
+    Without ``replace_servers``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is
+    shown to be dead. ``drkit.restore.fencing`` has the decisions that depend on these three.
+    """
+
+    # Ignoring an option that this version does not know would resume a different restore.
+    model_config = ConfigDict(extra="forbid", populate_by_name=True)
+
+    target: str = ""
+    replace_servers: Annotated[bool, Field(alias="replace")] = False
+    """Power off the old servers first, and give their names to the new ones."""
+    switch_off: bool = False
+    """Power off the old servers last, once the data is restored and verified."""
+    old_is_dead: bool = False
+    """Neither check nor fence the old cluster."""
+    point: str = LATEST
+    at: datetime | None = None
+    """Use the newest state of each source at or before this time."""
+    only: tuple[str, ...] = ()
+    """Kinds of source, sources, or items inside a source."""
+    paths: tuple[str, ...] = ()
+    """The files and directories to restore from one source, relative to its root."""
+    volumes: str = ""
+    """``backup`` or ``existing``, whose data wins where both exist. By default a volume that outlived the cluster is
+    reattached, and a file that differs in a running cluster stops the restore."""
+    from_vault: str = ""
+    """The only vault to read from, for the sources that are backed up to it."""
+    expect_points: tuple[str, ...] = ()
+    """Recovery points that the vaults must list."""
+    mode: RestoreMode | None = None
+    namespaces: tuple[tuple[str, str], ...] = ()
+    """Pairs of old and new namespace names."""
+    expires: Timestamp | None = None
+    """When a rehearsal expires. A real restore does not."""
+    accept_data_loss: bool = False
+    """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
+    accept_failures: bool = False
+    """Go on without the data that an earlier attempt failed to restore: ``--resume --accept-data-loss``."""
+    strict: bool = False
+    """Fail if a server refuses any part of a source."""
+
+    @property
+    def is_rehearsal(self) -> bool:
+        return self.expires is not None
+
+    @property
+    def has_plan_options(self) -> bool:
+        """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
+        options = (self.at, self.only, self.paths, self.volumes, self.mode, self.namespaces, self.expires)
+        return self.point != LATEST or self.replace_servers or any(options)
+
+    @property
+    def has_cluster_options(self) -> bool:
+        """Whether an option is given that applies only to the restore of a cluster."""
+        options = (self.old_is_dead, self.switch_off, self.volumes, self.mode, self.namespaces, self.expires)
+        return self.replace_servers or any(options)
+
+    @property
+    def powers_off_after_loading(self) -> bool:
+        """Whether the old cluster may still run, with all its data, while the backup is loaded."""
+        return self.switch_off and not self.replace_servers
+
+    def renamed(self, name: Ref) -> Ref:
+        """Return the name that an object of the backup gets in the target."""
+        return Ref(dict(self.namespaces).get(name.namespace, name.namespace), name.name)
+
+    def resumed_with(self, later: RestoreRequest) -> RestoreRequest:
+        """Return this request plus the options given with ``--resume``, which apply to that attempt only."""
+        return self.replace(
+            old_is_dead=self.old_is_dead or later.old_is_dead,
+            switch_off=self.switch_off or later.switch_off,
+            strict=later.strict or (self.strict and not later.accept_data_loss),
+            accept_data_loss=self.accept_data_loss or later.accept_data_loss,
+            accept_failures=later.accept_data_loss,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class TableRequest:
+    """The options ``--table``, ``--as`` and ``--where``. Names are written as in SQL."""
+
+    table: str
+    new_name: str
+    where: str = ""
+
+
+def parse_paths(options: Sequence[str]) -> tuple[str, ...]:
+    """Parse ``--path`` into paths relative to a volume's root, without those that another one contains."""
+    for option in options:
+        if not option or ".." in option.split("/"):
+            raise UsageError(f"--path {option}: expected a path inside the volume, such as invoices/2026")
+    paths = {Path(option.lstrip("/")) for option in options}
+    return tuple(sorted(str(path) for path in paths if paths.isdisjoint(path.parents)))

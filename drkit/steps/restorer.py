@@ -1,0 +1,91 @@
+"""``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, ClassVar, Protocol
+
+from drkit.common.progress import Task
+from drkit.common.values import Value
+from drkit.steps.extraction import ExtractCall
+from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.request import RestoreMode, TableRequest
+from drkit.steps.step import RestoreContext
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
+from drkit.vault.points.point import Point
+from drkit.vault.points.selection import SelectedSource
+from drkit.vault.vault import Vault
+
+# ruff: noqa: ARG002 - a default answer ignores its arguments
+
+
+class DescriptorReader(Protocol):
+    """Access to all recovery points."""
+
+    catalog: Catalog
+    vaults: Mapping[str, Vault]
+    warnings: list[str]
+
+    def descriptor(self, point: Point) -> Descriptor: ...
+
+
+class RestoredTable(Value):
+    """The result of ``drkit restore-table``."""
+
+    point: str
+    source: str
+    database: str
+    table: str
+    rows: int
+
+
+class Restorer:
+    """The part of a ``SourceKind`` that restores. It is a class of its own so that a backup need not import it."""
+
+    rebuilds: ClassVar[RestoreMode | None] = None
+    """The mode that rebuilds a cluster from this kind."""
+    describes_cluster: ClassVar[bool] = False
+    """A rebuild takes this kind from the recovery point that it rebuilds from, because they must agree."""
+    needs_rebuild: ClassVar[bool] = False
+    """This kind cannot be restored into a running cluster."""
+    needs_kinds: ClassVar[tuple[str, ...]] = ()
+    """The kinds that this one cannot be restored without, even if they were not requested."""
+    unpacks: ClassVar[bool] = False
+    """``extract`` always writes a directory."""
+
+    def plan(self, draft: PlanDraft) -> None:
+        """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
+
+    def source_selector(self, selector: str) -> str:
+        """Return what selects the source, for a value of ``--only`` that may select items inside it."""
+        return selector
+
+    def has_paths(self, selector: str) -> bool:
+        """Return whether a value of ``--only`` names one source from which ``--path`` can select files."""
+        return False
+
+    def node_of(self, source: SourceEntry) -> str:
+        """Return the node that a source is the backup of, if any. A server that is backed up is in production."""
+        return ""
+
+    def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
+        """Return a copy of a partial source, with what older recovery points can add to it."""
+        return entry
+
+    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
+        """Return what a source records about the old cluster's machines and their provider."""
+        return {}
+
+    def extract(self, extraction: ExtractCall) -> None:
+        """Write a source to this machine."""
+        extraction.write_archive()
+
+
+class TableRestorer(Restorer, ABC):
+    """The restorer of a kind from which single tables can be restored."""
+
+    @abstractmethod
+    def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
+        """Restore a table beside the live one: in the target or, without one, where it was backed up."""

@@ -1,0 +1,90 @@
+"""What a step leaves in the journal: its result, and its messages for the user."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pkgutil import resolve_name
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import PlainSerializer, PlainValidator
+
+from drkit.common.redaction import mask_document
+from drkit.common.values import Value, from_document, to_document
+
+
+class StepResult(Value):
+    """What the report needs to know about a completed step. A subclass adds what later steps need."""
+
+    unmasked: ClassVar[tuple[str, ...]] = ()
+    """The fields that a resumed restore needs exactly. The journal masks secrets in all others, even inside names."""
+
+    skipped: bool = False
+    compared: tuple[str, ...] = ()
+    """What the step found equal to the backup, such as "row counts"."""
+    not_compared: tuple[str, ...] = ()
+    """What the report must not claim, even if another step has compared it for another source."""
+    unverified: bool = False
+    """The step's source was restored, but could not be compared with the backup."""
+    differing_objects: int = 0
+    roles_created: tuple[str, ...] = ()
+
+
+class RecoveredPoints(StepResult):
+    """The ids of the recovery points that a ``RecoveryStep`` has created on this machine."""
+
+    unmasked = ("points",)
+
+    points: tuple[str, ...]
+
+
+class UnrestoredItem(Value):
+    """Something that a step could not restore. ``retry`` tells the user how to restore it later."""
+
+    step: str
+    what: str
+    reason: str
+    retry: str
+
+
+@dataclass(frozen=True)
+class OldDnsRecord:
+    """A DNS record as it was before the restore changed it."""
+
+    name: str
+    type: str
+    values: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return " ".join((self.name, self.type, *(self.values or ("(did not exist)",))))
+
+
+class StepMessage(Value):
+    """A line for the report."""
+
+    entry: Literal["message"] = "message"
+    step: str
+    message_type: Literal["warning", "note", "reissue", "old-record"]
+    value: str | OldDnsRecord
+
+
+def dump_with_class(value: Value) -> dict[str, Any]:
+    """Return a step or a result as JSON data that names its class, so that a new class needs no registration."""
+    return {**to_document(value), "class": f"{type(value).__module__}:{type(value).__qualname__}"}
+
+
+def load_with_class(document: object) -> object:
+    """Return the value that ``dump_with_class`` wrote. This imports a module, so the document must be drkit's own."""
+    if not isinstance(document, dict):
+        return document
+    try:
+        return from_document(resolve_name(document["class"]), document)
+    except (KeyError, ImportError, AttributeError) as error:
+        raise ValueError(f"unknown class: {error}") from error
+
+
+def _dump_result(result: StepResult) -> dict[str, Any]:
+    exact = {"class", *result.unmasked}
+    return {key: value if key in exact else mask_document(value) for key, value in dump_with_class(result).items()}
+
+
+StoredResult = Annotated[StepResult, PlainValidator(load_with_class), PlainSerializer(_dump_result)]

@@ -1,0 +1,35 @@
+"""The lock that keeps two processes on this machine from changing the same target."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+
+from drkit.common import state
+from drkit.common.errors import TargetNotEmpty
+from drkit.vault.points import archive_names
+
+
+def lock_target(target: str) -> AbstractContextManager[None]:
+    """Lock the target against other restores on this machine.
+
+    Raises:
+        TargetNotEmpty: another restore holds the lock.
+    """
+    return state.exclusive_lock(
+        _lock_name(target),
+        "drkit restore",
+        0,
+        lambda holder: TargetNotEmpty(f"target {target} is being restored by {holder}", "wait for it to finish"),
+        lambda _: None,
+    )
+
+
+def running_restores(targets: Iterable[str]) -> list[str]:
+    """Describe the restores to these targets that are running on this machine."""
+    holders = ((target, state.lock_holder(_lock_name(target))) for target in targets)
+    return [f"target {target}, by {holder}" for target, holder in holders if holder is not None]
+
+
+def _lock_name(target: str) -> str:
+    return f"restore-{archive_names.slug(target)}"

@@ -1,0 +1,1 @@
+"""The cluster that a restore builds or fills: its provider resources, its machines and its API."""

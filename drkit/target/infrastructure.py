@@ -1,0 +1,87 @@
+"""The provider of a restore's target, and the resources that should exist there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import Server, Target
+from drkit.common.errors import ConfigurationError
+from drkit.providers import factory
+from drkit.providers.provider import DesiredResources, ProvisionedServer
+from drkit.providers.resource_planner import for_rehearsal, plan_resources
+from drkit.steps.request import RestoreMode
+from drkit.steps.step import RestoreContext, RestorePlan
+from drkit.target.machines import TargetMachines, authorized_key
+
+SSH, HETZNER, LAB = "ssh", "hetzner", "lab"
+"""The providers."""
+
+
+class Infrastructure:
+    """Shared state of the steps that provision servers and move traffic.
+
+    Raises:
+        ConfigurationError: the target's servers or SSH key are not configured.
+    """
+
+    def __init__(self, context: RestoreContext) -> None:
+        self.desired = desired_resources(context)
+        self.provider = factory.create_provider(context.config, context.plan.target, context.reporter)
+
+    def ensure_server(self, machine: str) -> ProvisionedServer:
+        """Create or adopt the server for a machine of the plan."""
+        name = next(server.name for server in self.desired.servers if server.node_name == machine)
+        return self.provider.ensure_server(self.desired, name)
+
+
+def desired_resources(context: RestoreContext) -> DesiredResources:
+    """Return the provider resources of a restore, with the user's SSH key."""
+    ssh = context.shared(TargetMachines).ssh
+    keys = [authorized_key(f"targets.{context.plan.target}", ssh)] if context.target.creates_servers else []
+    return resources_for_plan(context.plan, context.target, context.topology, context.restore_id, keys)
+
+
+def resources_for_plan(
+    plan: RestorePlan, target: Target, topology: Mapping[str, Any], restore_id: str, keys: Sequence[str]
+) -> DesiredResources:
+    """Return the provider resources that a plan needs.
+
+    Args:
+        keys: the public SSH keys to authorize on new servers.
+
+    Raises:
+        ConfigurationError: the target's configuration is incomplete.
+    """
+    servers = [machine.name for machine in plan.machines if machine.role == "server"]
+    agents = [machine.name for machine in plan.machines if machine.role == "agent"]
+    # Take the machine names from the plan, because the target may omit them and rely on the backup.
+    overrides = {"provider": target.provider or SSH, "servers": servers, "agents": agents}
+    desired = plan_resources(
+        topology,
+        target.model_copy(update=overrides),
+        restore_id,
+        keys,
+        section=f"targets.{plan.target}",
+        replace=plan.request.replace_servers,
+        replaced_nodes={machine.name: machine.old_node for machine in plan.machines},
+    )
+    # A backup without access to the API has no list of PersistentVolumes, and its datastore may use any volume.
+    if plan.mode is not RestoreMode.ETCD or "volumes" in topology:
+        desired = replace(desired, volumes=tuple(plan.pending.reattached_volumes))
+    expires = plan.request.expires
+    return for_rehearsal(desired, format_timestamp(expires)) if expires else desired
+
+
+def provider_name(name: str, target: Target) -> str:
+    """Return the provider of the target ``name``, or raise ``ConfigurationError``."""
+    if target.provider is not None:
+        return target.provider
+    if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
+        return SSH
+    raise ConfigurationError(
+        f"targets.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
+        f"add it: targets: {{{name}: {{provider: hetzner}}}}",
+    )

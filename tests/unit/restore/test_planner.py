@@ -1,0 +1,299 @@
+"""Planning a cluster's restore from the backup, the target and the user's options."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.common.values import Ref
+from drkit.restore.provision import CreateServer
+from drkit.restore.traffic_cutover import UpdateDns
+from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
+from drkit.sources.k3s.restore.node_steps import InstallK3s
+from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
+from drkit.sources.volumes.volume_steps import LoadVolume
+from drkit.steps.step import RestorePlan
+from drkit.target.machines import assign_old_nodes
+from tests.support.builders import source
+from tests.support.restore.planning import (
+    MAIN,
+    NODES,
+    REFERENCE,
+    actions,
+    database,
+    make_backup,
+    reference_plan,
+    reference_sources,
+    resolve_restore,
+)
+from tests.support.restore.step_runner import ETCD, MANIFESTS, PARTIAL
+
+
+def databases(plan: RestorePlan) -> list[str]:
+    return [load.database for load in planned_loads(plan, Ref.parse(MAIN))]
+
+
+def machine_names(plan: RestorePlan, role: str) -> list[str]:
+    return [machine.name for machine in plan.machines if machine.role == role]
+
+
+def empty_volumes(plan: RestorePlan) -> set[str]:
+    return set(plan.losses[0].removeprefix("no backup of ").partition(":")[0].split(", "))
+
+
+def test_reference_cluster_is_restored_unchanged() -> None:
+    plan = reference_plan()
+    assert plan.mode == ETCD
+    assert [(step.machine.name, step.machine.old_node, step.source) for step in plan.steps_of(WriteNodeFiles)] == [
+        (name, name, f"server-files/{name}") for name in NODES
+    ]
+    assert databases(plan) == ["docfast", "docfast_staging"]
+    assert {step.version for step in plan.steps_of(InstallK3s)} == {"v1.34.4+k3s1"}
+    assert {"balancer", "health", "patches"} & set(actions(plan)) == {"balancer", "health"}
+    assert plan.steps_of(UpdateDns)[0].names == ("docfast.dev",)
+    assert "topology" in {planned.source for planned in plan.sources}
+
+
+@pytest.mark.parametrize(
+    ("collection", "balancer"), [("load_balancers", True), ("floating_ips", True), ("volumes", False)]
+)
+def test_load_balancers_and_floating_ips_are_taken_over_by_default(collection: str, balancer: bool) -> None:
+    backup = replace(make_backup(reference_sources()), topology={"hetzner": {collection: [{"name": "entry", "id": 1}]}})
+    assert ("balancer" in actions(resolve_restore(backup, target={"servers": ["k3s-mgr"]}))) is balancer
+
+
+def test_omitted_databases_and_volumes_cause_warnings() -> None:
+    plan = resolve_restore(make_backup(reference_sources()))
+    assert "database/billing is skipped: target new-cluster has no database for it" in plan.warnings
+    assert plan.skipped == ("database/billing",)
+    assert empty_volumes(plan) == {"docfast/uploads"}
+    assert any("docfast/uploads" in warning and "Deployment docfast/web" in warning for warning in plan.warnings)
+
+
+@pytest.mark.parametrize(("counted", "without_backup"), [(1, ()), (3, ("2 of 3 CloudNativePG clusters",))])
+def test_cnpg_clusters_without_database_backup_cause_a_warning(counted: int, without_backup: tuple[str, ...]) -> None:
+    rest = dict.fromkeys(("version", "kind", "digest", "resource_version"), "")
+    kinds = {
+        "a": {
+            **rest,
+            "namespaced": True,
+            "verbs": [],
+            "listed": counted,
+            "group": "postgresql.cnpg.io",
+            "plural": "clusters",
+            "objects": counted,
+        }
+    }
+    backup = make_backup(reference_sources())
+    manifests = backup.sources["manifests"].replace(details={"kinds": kinds})
+    plan = resolve_restore(replace(backup, sources={**backup.sources, "manifests": manifests}))
+    assert empty_volumes(plan) == {"docfast/uploads", *without_backup}
+    assert any("no backup of their databases" in warning for warning in plan.warnings) is bool(without_backup)
+
+
+def test_backed_up_volumes_are_restored_into_renamed_claims() -> None:
+    volumes = [
+        source(f"volumes/docfast/{name}", details={"node": "k3s-w1"}, vault="cluster") for name in ("media", "x")
+    ]
+    backup = make_backup([*reference_sources(), *volumes])
+    plan = resolve_restore(backup, MANIFESTS, namespaces=(("docfast", "second"),))
+    assert [(str(volume.claim), volume.source) for volume in plan.steps_of(LoadVolume)] == [
+        ("second/media", "volumes/docfast/media"),
+        ("second/x", "volumes/docfast/x"),
+    ]
+    only = tuple(name for name in backup.sources if name not in {"volumes/docfast/x", "database/billing"})
+    plan = resolve_restore(backup, only=only)
+    assert [str(volume.claim) for volume in plan.steps_of(LoadVolume)] == ["docfast/media"]
+    assert "volumes/docfast/x is skipped: its volume will be empty" in plan.warnings
+    assert "volumes/docfast/media" in {planned.source for planned in plan.sources}
+
+
+def test_external_database_is_restored_to_the_target_dsn() -> None:
+    plan = reference_plan(target={**REFERENCE, "databases": [{"name": "billing", "dsn": {"env": "X"}}]})
+    assert [load.database for load in planned_loads(plan, None)] == ["billing"]
+    (roles,) = (step for step in plan.steps_of(CreateRoles) if not step.cluster)
+    assert (roles.source, roles.all_roles) == ("globals/billing", True)
+
+
+def test_postgres_database_is_restored_if_it_has_tables() -> None:
+    used = [entry for entry in reference_sources() if entry.name != f"database/{MAIN}/postgres"]
+    used.append(database(f"database/{MAIN}/postgres"))
+    assert databases(resolve_restore(make_backup(used))) == ["docfast", "docfast_staging", "postgres"]
+
+
+def test_default_mode_depends_on_the_backup_contents() -> None:
+    everything = reference_sources()
+    assert resolve_restore(make_backup(everything)).mode == ETCD
+    assert resolve_restore(make_backup(everything), MANIFESTS).mode == MANIFESTS
+    without = [entry for entry in everything if entry.kind != "datastore"]
+    assert resolve_restore(make_backup(without)).mode == MANIFESTS
+    with pytest.raises(NoSuchPoint, match="mode etcd needs a datastore") as refused:
+        resolve_restore(make_backup(without), ETCD)
+    assert "--mode manifests" in refused.value.hint
+    with pytest.raises(NoSuchPoint, match="a cluster needs a datastore or manifests"):
+        resolve_restore(make_backup([entry for entry in without if entry.kind != "manifests"]))
+
+
+def test_etcd_mode_needs_the_matching_token() -> None:
+    """The token is in the server files, and may differ between recovery points."""
+    without = [entry for entry in reference_sources() if entry.kind != "server-files"]
+    with pytest.raises(NoSuchPoint, match="no server's files"):
+        resolve_restore(make_backup(without), ETCD)
+    assert resolve_restore(make_backup(without), MANIFESTS).steps_of(WriteNodeFiles)[0].source == ""
+    mixed = make_backup(reference_sources(), points={"server-files": "20260228T030000Z-abc123"})
+    assert any("its token from 20260228T030000Z-abc123" in warning for warning in resolve_restore(mixed).warnings)
+    assert not any(
+        "its token from" in warning for warning in resolve_restore(make_backup(reference_sources())).warnings
+    )
+
+
+def test_sqlite_datastore_allows_only_one_server() -> None:
+    backup = make_backup(reference_sources(datastore="sqlite"))
+    three = {"servers": ["k3s-mgr", "s2", "s3"]}
+    assert resolve_restore(backup).mode == ETCD
+    with pytest.raises(PreflightFailed, match="SQLite"):
+        resolve_restore(backup, ETCD, target=three)
+    assert len(machine_names(resolve_restore(backup, MANIFESTS, target=three), "server")) == 3
+
+
+def test_extra_server_copies_the_files_of_another_server() -> None:
+    plan = resolve_restore(make_backup(reference_sources()), target={"servers": ["k3s-mgr", "s2"], "agents": []})
+    assert plan.machines[1].old_node == ""
+    assert [step.source for step in plan.steps_of(WriteNodeFiles)] == ["server-files/k3s-mgr"] * 2
+    assert any(warning.startswith("s2: the old cluster had fewer servers") for warning in plan.warnings)
+
+
+def test_servers_need_an_address_or_a_provider() -> None:
+    backup = make_backup(reference_sources())
+    hosts = {"provider": None, "servers": [{"name": "s1", "address": "198.51.100.7"}]}
+    plan = resolve_restore(backup, target=hosts)
+    assert (plan.steps_of(CreateServer)[0].exists, plan.machines[0].old_node) == (True, "k3s-mgr")
+    with pytest.raises(ConfigurationError, match="provider"):
+        resolve_restore(backup, target={"provider": None, "servers": ["s1"]})
+    with pytest.raises(ConfigurationError, match="servers"):
+        resolve_restore(backup, target={"provider": "ssh"})
+    with pytest.raises(ConfigurationError, match="listed twice"):
+        resolve_restore(backup, target={"servers": ["k3s-mgr"], "agents": ["k3s-mgr"]})
+
+
+def test_machines_default_to_the_backed_up_nodes() -> None:
+    for backup in (make_backup(reference_sources()), make_backup(reference_sources(), topology=False)):
+        plan = resolve_restore(backup, target={})
+        assert machine_names(plan, "server") == ["k3s-mgr"]
+        assert machine_names(plan, "agent") == ["k3s-w1", "k3s-w2"]
+
+
+def test_partial_restore_needs_no_machines() -> None:
+    backup = make_backup(reference_sources())
+    plan = resolve_restore(backup, only=(f"database/{MAIN}/docfast",))
+    assert (plan.mode, plan.machines, "apply" in actions(plan)) == (PARTIAL, (), False)
+    assert databases(plan) == ["docfast"]
+    plan = resolve_restore(backup, only=("manifests",), objects=("docfast/Deployment/web",))
+    assert (plan.mode, plan.steps[1].describe()) == (PARTIAL, "apply docfast/Deployment/web")
+    with pytest.raises(UsageError, match="--into"):
+        resolve_restore(backup, only=("server-files/k3s-mgr",))
+    with pytest.raises(UsageError, match="restores a full cluster"):
+        resolve_restore(backup, ETCD, only=(f"database/{MAIN}/docfast",))
+    with pytest.raises(UsageError, match="roles cannot be restored"):
+        resolve_restore(backup, only=(f"globals/{MAIN}",))
+
+
+def test_conflicting_options_are_refused() -> None:
+    backup = make_backup(reference_sources())
+    with pytest.raises(UsageError, match="--only excludes"):
+        resolve_restore(backup, MANIFESTS, only=("datastore",))
+    with pytest.raises(UsageError, match="cannot be combined"):
+        resolve_restore(backup, only=("datastore", "manifests"), objects=("docfast/Deployment/web",))
+    with pytest.raises(UsageError, match="--namespace"):
+        resolve_restore(backup, ETCD, namespaces=(("postgres", "data"),))
+    with pytest.raises(PreflightFailed, match="no database for database/billing"):
+        resolve_restore(backup, only=("datastore", "database/billing"))
+
+
+def test_namespace_mapping_applies_to_cnpg_clusters() -> None:
+    plan, cluster = reference_plan(MANIFESTS, namespaces=(("postgres", "data"),)), Ref("data", "main-db")
+    assert plan.pending.clusters == [cluster]
+    assert planned_loads(plan, cluster)[0].source == f"database/{MAIN}/docfast"
+    assert [(step.cluster, step.source) for step in plan.steps_of(CreateRoles)] == [(cluster, f"globals/{MAIN}")]
+
+
+@given(st.lists(st.sampled_from("abcdef"), unique=True), st.lists(st.sampled_from("abcdef"), unique=True))
+def test_no_node_is_taken_over_twice(names: list[str], old: list[str]) -> None:
+    found = dict(assign_old_nodes(names, old))
+    assert list(found) == names
+    assigned = [node for node in found.values() if node]
+    assert len(set(assigned)) == len(assigned)
+    assert len(assigned) == min(len(names), len(old))
+    assert all(found[name] == name for name in set(names) & set(old))
+
+
+@given(
+    st.sets(st.sampled_from([entry.name for entry in reference_sources()]), min_size=1),
+    st.sampled_from(["", ETCD, MANIFESTS]),
+    st.booleans(),
+)
+def test_any_backup_yields_a_valid_plan_or_a_drkit_error(names: set[str], mode: str, only: bool) -> None:
+    backup = make_backup([entry for entry in reference_sources() if entry.name in names])
+    try:
+        plan = resolve_restore(backup, mode, only=tuple(sorted(names)) if only else ())
+    except DrkitError:
+        return
+    used = {step.source for step in plan.steps if step.source}
+    assert used <= {planned.source for planned in plan.sources} <= names
+
+
+EXPIRES = datetime(2026, 3, 2, 12, tzinfo=UTC)
+
+
+def test_rehearsal_receives_no_traffic() -> None:
+    plan = reference_plan("", expires=EXPIRES)
+    assert (plan.mode, plan.request.expires, plan.losses) == (MANIFESTS, EXPIRES, ())
+    assert not {"balancer", "dns", "health"} & set(actions(plan))
+    assert plan.pending.clusters == [Ref.parse(MAIN)]
+
+
+def test_rehearsal_takes_over_neither_identity_nor_server_names() -> None:
+    backup = make_backup(reference_sources())
+    with pytest.raises(UsageError, match="mode etcd"):
+        resolve_restore(backup, ETCD, expires=EXPIRES)
+    with pytest.raises(UsageError, match="--replace"):
+        resolve_restore(backup, expires=EXPIRES, replace_servers=True)
+    assert any("private network" in warning for warning in resolve_restore(backup, expires=EXPIRES).warnings)
+    custom = resolve_restore(backup, expires=EXPIRES, target={**REFERENCE, "network": "rehearsals"})
+    assert not any("private network" in warning for warning in custom.warnings)
+
+
+def test_partial_rehearsal_requires_a_new_namespace() -> None:
+    """Restoring into the same namespace would replace live objects."""
+    backup = make_backup(reference_sources())
+    target = {"provider": "ssh", "servers": [{"name": "k3s-mgr", "address": "192.0.2.10"}]}
+    options: dict[str, Any] = {
+        "only": ("manifests",),
+        "objects": ("docfast/Secret/a",),
+        "target": target,
+        "expires": EXPIRES,
+    }
+    with pytest.raises(UsageError, match="--namespace docfast=NEW"):
+        resolve_restore(backup, **options)
+    plan = resolve_restore(backup, **options, namespaces=(("docfast", "docfast-copy"),))
+    assert (plan.mode, plan.request.expires) == (PARTIAL, EXPIRES)
+    database = f"database/{MAIN}/docfast"
+    with pytest.raises(UsageError, match="--namespace postgres=NEW"):
+        resolve_restore(backup, only=(database,), target=target, expires=EXPIRES)
+
+
+def test_omitted_postgres_database_is_explained() -> None:
+    (note,) = resolve_restore(make_backup(reference_sources())).notes
+    assert note.startswith(f"database/{MAIN}/postgres is left out: it is empty")
+
+
+def test_no_step_promises_a_firewall_that_the_backup_does_not_record() -> None:
+    plan = resolve_restore(make_backup(reference_sources()))
+    assert any("no firewall" in warning for warning in plan.warnings)
+    assert not any("firewall" in step.describe() for step in plan.steps)
