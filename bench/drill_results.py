@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from pydantic import TypeAdapter
 
 from bench.figures import RESULTS
 from drkit.common import state
+from drkit.common.values import PreciseTimestamp, to_document
 from drkit.drill.resolved_scenario import CONTROL
 from drkit.drill.verdict import INVALID, ProbeSeries, Verdict
 
@@ -23,21 +24,10 @@ _BUSY_SECONDS = 0.5
 
 @dataclass(frozen=True)
 class WorstProbe:
-    """The probe with the longest outage among those of one kind. Times are in seconds.
-
-    Attributes:
-        window: the allowed outage.
-        error: the measurement error of ``seconds``, in either direction.
-        mispredicted: the probes of this kind that missed their prediction by more than both errors combined. None if
-            the run did not record them, so that only the worst probe can be judged.
-    """
+    """The longest outage among the probes of one kind, and its window, in seconds."""
 
     window: float
     seconds: float
-    predicted: float | None
-    predicted_error: float | None
-    error: float = 0.0
-    mispredicted: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -52,7 +42,7 @@ class DrillRunSummary:
     """
 
     scenario: str
-    started: str
+    started: PreciseTimestamp
     outcome: str
     checks: str
     lost: int
@@ -75,32 +65,11 @@ def summarize_verdict(verdict: Verdict, checks: str) -> DrillRunSummary:
         if series.window is not None and not series.session:
             by_kind[series.kind].append(series)
     longest = {kind: max(group, key=lambda series: series.longest) for kind, group in by_kind.items()}
-    worst = {
-        kind: WorstProbe(
-            series.window or 0.0,
-            series.longest,
-            series.predicted,
-            series.predicted_error,
-            _measurement_error(series),
-            tuple(other.probe for other in by_kind[kind] if _misses_prediction(other)),
-        )
-        for kind, series in longest.items()
-    }
+    worst = {kind: WorstProbe(series.window or 0.0, series.longest) for kind, series in longest.items()}
     lost = sum(len(ledger.lost) for ledger in verdict.ledgers)
     control = max((series.latency_p99 for series in verdict.series if series.kind == CONTROL), default=0.0)
     outcome = verdict.outcome if verdict.is_valid else INVALID
     return DrillRunSummary(verdict.scenario, verdict.started, outcome, checks, lost, worst, control)
-
-
-def _measurement_error(series: ProbeSeries) -> float:
-    """Return the measurement error of the longest outage, in either direction."""
-    return max((outage.error for outage in series.outages), default=series.every)
-
-
-def _misses_prediction(series: ProbeSeries) -> bool:
-    if series.predicted is None or series.predicted_error is None:
-        return False
-    return abs(series.longest - series.predicted) > series.predicted_error + _measurement_error(series)
 
 
 def check_interval(checks: str) -> float:
@@ -120,6 +89,6 @@ def save_runs(verdicts: Iterable[Verdict], checks: str, lab: str) -> None:
     merged = dict(sorted((runs | new_runs).items()))
     state.write_durably(
         _RESULTS_FILE,
-        json.dumps({run: asdict(summary) for run, summary in merged.items()}, indent=1) + "\n",
+        json.dumps({run: to_document(summary) for run, summary in merged.items()}, indent=1) + "\n",
         mode=0o644,
     )

@@ -45,7 +45,7 @@ _TARGET_LOSS_SCENARIOS = frozenset(
     }
 )
 """Scenarios in which the load balancer loses a target. For all others, the second setting runs last."""
-_REFERENCE = ("--servers", "1", "--agents", "2", "--memory", "2", "--disk", "6")
+_REFERENCE = ("--servers", "1", "--agents", "2", "--disk", "6")
 _THREE_SERVERS = ("--servers", "3", "--agents", "1")
 _SHAPES = {"one-server-down": _THREE_SERVERS, "one-server-unreachable-for-client": _THREE_SERVERS}
 """Lab options for scenarios that cannot run on the reference cluster."""

@@ -99,7 +99,15 @@ def _configure_probes(testbed: Testbed, targets: _Targets) -> list[ConfiguredPro
     numbers = count(1)
     return [
         ConfiguredProbe(
-            Probe(f"{kind} {next(numbers)}", kind, NAME, _SQL_INTERVALS.get(kind, _INTERVAL), _TIMEOUT, None), request
+            Probe(
+                name=f"{kind} {next(numbers)}",
+                kind=kind,
+                where=NAME,
+                every=_SQL_INTERVALS.get(kind, _INTERVAL),
+                timeout=_TIMEOUT,
+                window=None,
+            ),
+            request,
         )
         for kind, request in requests
     ]
@@ -119,7 +127,8 @@ def measure(testbed: Testbed, results: Results, rounds: int, seconds: float) -> 
 
 
 def _run_probes(path: Path, probes: Sequence[ConfiguredProbe], seconds: float) -> None:
-    with Recorder(path, time.monotonic()) as recorder, start_prober(path, recorder.start, probes):
+    recorder = Recorder(path, time.monotonic())
+    with start_prober(path, recorder.start, probes):
         time.sleep(seconds)  # the probes run in the background
 
 

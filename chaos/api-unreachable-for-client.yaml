@@ -10,5 +10,5 @@ probes:
   - {kind: http, window: 1s}
   - {kind: sql-write, window: 1s}
 faults:
-  - {fault: block-client, on: {node: worker}, lasts: 30s}
-hold: [no acknowledged write lost, one primary]
+  - {fault: block-client, on: {node: worker}, duration: 30s}
+invariants: [no acknowledged write lost, one primary]

@@ -11,6 +11,6 @@ probes:
 during: backup
 faults:
   # The delay lets the fault hit in the middle of the dump.
-  - {fault: delete-pod, on: {pod: primary}, after: 5s, lasts: 2m, options: {grace: 0}}
+  - {fault: delete-pod, on: {pod: primary}, after: 5s, duration: 2m, options: {grace: 0}}
 expect: [promoted]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

@@ -7,4 +7,4 @@ probes:
   # No health check has to detect the removal: new connections go to the other target at once.
   - {kind: http, window: 2s}
 faults:
-  - {fault: detach, on: {node: worker}, lasts: 60s}
+  - {fault: detach, on: {node: worker}, duration: 60s}

@@ -10,5 +10,5 @@ probes:
   # Recorded but not judged: with one server, the API is down for the duration of the fault.
   - {kind: kube-api}
 faults:
-  - {fault: power-off, on: {node: control-plane}, lasts: 90s}
-hold: [no acknowledged write lost, one primary]
+  - {fault: power-off, on: {node: control-plane}, duration: 90s}
+invariants: [no acknowledged write lost, one primary]

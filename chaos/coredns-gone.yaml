@@ -9,4 +9,4 @@ probes:
   # Open connections need no DNS. An application that reconnects for each request exceeds this window.
   - {kind: http, window: 5s}
 faults:
-  - {fault: delete-pod, on: {pod: coredns, which: all}, lasts: 60s, options: {grace: 0}}
+  - {fault: delete-pod, on: {pod: coredns, which: all}, duration: 60s, options: {grace: 0}}

@@ -12,8 +12,8 @@ probes:
   - {kind: http}
 faults:
   # The kubelet evicts pods of a node whose disk is nearly full.
-  - {fault: fill-disk, on: {node: with-primary}, lasts: 60s, options: {path: /var/lib/rancher, leave_bytes: 0}}
-hold: [no acknowledged write lost, one primary]
+  - {fault: fill-disk, on: {node: with-primary}, duration: 60s, options: {path: /var/lib/rancher, leave_bytes: 0}}
+invariants: [no acknowledged write lost, one primary]
 settle: 10m
 # Unsafe in production: pods that were evicted or could not write do not always recover on their own.
 lab_only: true

@@ -9,5 +9,5 @@ probes:
   # Embedded etcd takes k3s down with it. systemd restarts k3s after 5 s.
   - {kind: kube-api, window: 60s}
 faults:
-  - {fault: kill-process, on: {node: etcd}, lasts: 60s, options: {process: etcd, signal: KILL}}
-hold: [no acknowledged write lost, one primary]
+  - {fault: kill-process, on: {node: etcd}, duration: 60s, options: {process: etcd, signal: KILL}}
+invariants: [no acknowledged write lost, one primary]

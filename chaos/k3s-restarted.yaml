@@ -8,5 +8,5 @@ probes:
   - {kind: sql-write, window: 1s}
   - {kind: kube-api, window: 60s}
 faults:
-  - {fault: restart-service, on: {node: control-plane}, lasts: 60s, options: {unit: k3s}}
-hold: [no acknowledged write lost, one primary]
+  - {fault: restart-service, on: {node: control-plane}, duration: 60s, options: {unit: k3s}}
+invariants: [no acknowledged write lost, one primary]

@@ -12,6 +12,6 @@ probes:
   - {kind: kube-api, window: 60s}
 faults:
   # Servers first, as k3s requires. Each node gets 2 minutes, with a pause of 30 s between nodes.
-  - {fault: upgrade-k3s, on: {node: any, which: each}, after: 30s, lasts: 2m}
-hold: [no acknowledged write lost, one primary, patches kept]
+  - {fault: upgrade-k3s, on: {node: any, which: each}, after: 30s, duration: 2m}
+invariants: [no acknowledged write lost, one primary, patches kept]
 settle: 10m

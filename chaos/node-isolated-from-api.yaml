@@ -9,6 +9,6 @@ probes:
   - {kind: sql-write, window: 5s}
 faults:
   # Longer than the node controller's grace period and the tolerations of 10 s together.
-  - {fault: isolate-from-api, on: {node: worker}, lasts: 2m}
+  - {fault: isolate-from-api, on: {node: worker}, duration: 2m}
 expect: [rescheduled]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

@@ -10,6 +10,6 @@ probes:
   - {kind: sql-write, window: 60s}
 faults:
   # Longer than the node grace period, so that eviction and failover both happen.
-  - {fault: isolate, on: {node: with-primary}, lasts: 2m}
+  - {fault: isolate, on: {node: with-primary}, duration: 2m}
 expect: [promoted]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

@@ -11,5 +11,5 @@ probes:
   - {kind: kube-api, at: unaffected, window: 15s}
 faults:
   # Needs three servers: with two, losing one breaks the etcd quorum.
-  - {fault: power-off, on: {node: control-plane, of_at_least: 3}, lasts: 2m}
-hold: [no acknowledged write lost, one primary]
+  - {fault: power-off, on: {node: control-plane, of_at_least: 3}, duration: 2m}
+invariants: [no acknowledged write lost, one primary]

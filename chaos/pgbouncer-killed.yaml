@@ -9,5 +9,5 @@ probes:
   - {kind: sql-read, through: pooler, window: 5s}
   - {kind: http, window: 5s}
 faults:
-  - {fault: delete-pod, on: {pod: pooler, of_at_least: 2}, lasts: 30s, options: {grace: 0}}
-hold: [no acknowledged write lost]
+  - {fault: delete-pod, on: {pod: pooler, of_at_least: 2}, duration: 30s, options: {grace: 0}}
+invariants: [no acknowledged write lost]

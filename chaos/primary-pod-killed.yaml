@@ -12,6 +12,6 @@ probes:
 faults:
   # grace 0 is the closest to a crash that the kubelet allows: there is no time for a switchover. The pod object remains
   # until its processes have exited, so no replica is promoted while the primary still writes.
-  - {fault: delete-pod, on: {pod: primary}, lasts: 60s, options: {grace: 0}}
+  - {fault: delete-pod, on: {pod: primary}, duration: 60s, options: {grace: 0}}
 expect: [promoted]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

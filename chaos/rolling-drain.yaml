@@ -10,6 +10,6 @@ probes:
   - {kind: sql-write, window: 20s}
 faults:
   # Evicted pods need a second worker. The pause lets the replica catch up before the next drain.
-  - {fault: drain, on: {node: worker, which: each, of_at_least: 2}, after: 1m, lasts: 2m}
+  - {fault: drain, on: {node: worker, which: each, of_at_least: 2}, after: 1m, duration: 2m}
 expect: [promoted]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

@@ -10,8 +10,8 @@ probes:
   - {kind: sql-read, window: 30s}
   - {kind: http, window: 30s}
 faults:
-  - {fault: delete-pod, on: {pod: primary}, lasts: 30s, options: {grace: 0}}
+  - {fault: delete-pod, on: {pod: primary}, duration: 30s, options: {grace: 0}}
   # Targets are chosen before the first fault. By the second, this replica is the primary.
-  - {fault: delete-pod, on: {pod: replica}, after: 90s, lasts: 60s, options: {grace: 0}}
+  - {fault: delete-pod, on: {pod: replica}, after: 90s, duration: 60s, options: {grace: 0}}
 expect: [promoted]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

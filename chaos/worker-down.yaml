@@ -13,7 +13,7 @@ probes:
   - {kind: kube-api, window: 1s}
 faults:
   # Picks a worker without the primary. See `worker-with-primary-down` for the other case.
-  - {fault: power-off, on: {node: worker}, lasts: 2m}
+  - {fault: power-off, on: {node: worker}, duration: 2m}
 # Pods are rescheduled after the grace period plus tolerationSeconds (300 s by default, 10 s in the reference cluster).
 expect: [rescheduled]
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

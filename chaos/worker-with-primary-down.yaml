@@ -12,7 +12,7 @@ probes:
   - {kind: sql-write, window: 30s}
   - {kind: sql-read, window: 30s}
 faults:
-  - {fault: power-off, on: {node: worker-with-primary}, lasts: 2m}
+  - {fault: power-off, on: {node: worker-with-primary}, duration: 2m}
 expect: [promoted]
 # The old primary restarts after the promotion and must rejoin as a replica.
-hold: [no acknowledged write lost, one primary]
+invariants: [no acknowledged write lost, one primary]

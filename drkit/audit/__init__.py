@@ -1,1 +1,1 @@
-"""Availability audit: rules, timing settings and the outages predicted from them."""
+"""The availability audit: rules that find single points of failure, and the runbooks that say what to do."""

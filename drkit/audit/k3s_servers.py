@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,12 +18,12 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
 from drkit.cluster import k3s
-from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes import datastore_type, inventory
-from drkit.cluster.nodes.inventory import ClusterMember, connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_matching_files
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.views.data_views import SecretView
+from drkit.cluster.views.node_view import NodeView
 from drkit.common import safe_yaml
 from drkit.common.config.sections import ClusterConfig
 from drkit.common.errors import DrkitError, SourceFailed
@@ -107,26 +106,12 @@ def parse_certificates(node: str, files: Mapping[str, bytes]) -> Iterator[Certif
 
 def _parse_listener_certificate(location: str, text: bytes) -> Iterator[CertificateInfo]:
     with suppress(ValueError, RecursionError):
-        yield from _leaf_certificate(
-            "k3s", location, base64.b64decode(fields.text(json.loads(text), "data", "tls.crt"))
-        )
+        yield from _leaf_certificate("k3s", location, SecretView.of(json.loads(text)).decode("tls.crt"))
 
 
-def tls_secret_names(ingresses: Iterable[Object]) -> set[tuple[str, str]]:
-    """Return the namespace and name of each TLS Secret that the Ingresses refer to."""
-    return {
-        (fields.namespace(ingress), name)
-        for ingress in ingresses
-        for tls in fields.items(ingress, "spec", "tls")
-        if (name := fields.text(tls, "secretName"))
-    }
-
-
-def parse_tls_secret(secret: Object) -> Iterator[CertificateInfo]:
-    """Yield the leaf certificate of a TLS Secret, if it has one."""
-    with suppress(ValueError):
-        text = base64.b64decode(fields.text(secret, "data", "tls.crt"))
-        yield from _leaf_certificate("ingress", f"Secret {fields.qualified_name(secret)}", text)
+def parse_tls_secret(secret: SecretView) -> list[CertificateInfo]:
+    """Return the leaf certificate of a TLS Secret, if it has one."""
+    return _leaf_certificate("ingress", secret.subject, secret.decode("tls.crt"))
 
 
 def _leaf_certificate(kind: str, location: str, text: bytes) -> list[CertificateInfo]:
@@ -160,7 +145,7 @@ def _trusted_until(authority: Certificate, chain: Sequence[Certificate]) -> date
 
 def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapshot:
     """Return the snapshot with the facts of all servers added. Unreachable servers are reported in it."""
-    machines = inventory.merge_members(cluster.servers, snapshot.objects("nodes"))
+    machines = inventory.merge_members(cluster.servers, snapshot.nodes)
     servers = [machine for machine in machines if machine.is_server]
     with ThreadPoolExecutor(_MAX_WORKERS, "servers") as pool:
         results = list(pool.map(partial(_inspect_server, cluster=cluster), servers))
@@ -169,7 +154,7 @@ def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapsh
     kinds = {result.datastore for result in results if result.datastore}
     snapshot = replace(
         snapshot,
-        k3s_args=k3s_args,
+        configured_args=k3s_args,
         datastore=kinds.pop() if len(kinds) == 1 else "",
         etcd=tuple(result.etcd for result in results if result.etcd),
         certificates=tuple(certificate for result in results for certificate in result.certificates),
@@ -185,15 +170,6 @@ def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapsh
     return replace(snapshot, limitations=(*snapshot.limitations, *problems))
 
 
-def with_k3s_args(snapshot: AuditSnapshot, hosts: Iterable[Node]) -> AuditSnapshot:
-    """Return the snapshot with the k3s arguments of the hosts added. Unreachable hosts are skipped."""
-    by_node = {}
-    for node in hosts:
-        with suppress(DrkitError, DeadlineExceeded):
-            by_node[node.name] = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
-    return replace(snapshot, k3s_args=by_node)
-
-
 @dataclass
 class _ServerInspection:
     """The facts of one server; partial if ``problem`` is set."""
@@ -205,7 +181,7 @@ class _ServerInspection:
     problem: str = ""
 
 
-def _inspect_server(machine: ClusterMember, cluster: ClusterConfig) -> _ServerInspection:
+def _inspect_server(machine: NodeView, cluster: ClusterConfig) -> _ServerInspection:
     result = _ServerInspection()
     node = connect_node(machine.name, machine.address, cluster.ssh)
     try:

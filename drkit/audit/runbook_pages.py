@@ -6,18 +6,27 @@ import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+from pydantic import Field
 
 import drkit
 from drkit.audit.rules import RULES
-from drkit.common import html
+from drkit.common.clock import format_timestamp
+from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.config.sections import CnpgDatabase, Server, Target
-from drkit.common.errors import UsageError
-from drkit.common.html import render_markdown
+from drkit.common.errors import DrkitError, UsageError
+from drkit.common.pages import render_page
+from drkit.common.values import Ref, Value
+from drkit.sources.kinds import find_kind
+from drkit.vault.borg import open_vaults
+from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.points.point import Point
+from drkit.vault.points.signing import load_verifier
 
 DIRECTORY: Final = "runbooks"
 _INDEX: Final = "README.md"
@@ -33,11 +42,8 @@ _SHELL_SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*\Z")
 _SQL_SAFE_NAME: Final = re.compile(r"[a-z_][a-z0-9_]*\Z")
 """Database names also appear unquoted in SQL statements."""
 
-_STYLE: Final = Path(__file__).with_name("runbook_page.css")
 
-
-@dataclass(frozen=True)
-class RunbookPage:
+class RunbookPage(Value):
     """A runbook page.
 
     Attributes:
@@ -47,7 +53,51 @@ class RunbookPage:
 
     situation: str
     title: str
-    text: str
+    text: str = Field(exclude=True)
+
+    @property
+    def path(self) -> str:
+        """The path in the repository, by which audit rules refer to the page."""
+        return f"{DIRECTORY}/{self.situation}.md"
+
+
+class RunbookList(Value):
+    """The result of ``drkit runbook`` without a situation."""
+
+    situations: tuple[RunbookPage, ...]
+
+
+def list_runbooks() -> RunbookList:
+    """Return the runbooks that ship with drkit."""
+    return RunbookList(situations=load_pages(runbook_directory()))
+
+
+def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
+    """Return a runbook with the user's names. If drkit.yaml or a vault is unavailable, the page has a note on that.
+
+    Raises:
+        UsageError: no page matches.
+    """
+    page = find_page(load_pages(runbook_directory()), situation)
+    config = None
+    try:
+        config = load_config(find_config(config_file))
+        catalog = read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
+    except DrkitError as error:
+        summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
+        return fill_page(page, collect_user_names(config, ()), [f"{summary}: {error.message.splitlines()[0]}"])
+    return fill_page(page, collect_user_names(config, catalog.points), list(_describe_catalog(catalog)))
+
+
+def _describe_catalog(catalog: Catalog) -> Iterator[str]:
+    for problem in catalog.problems:
+        yield f"Not all of the vaults could be read: {problem.message.splitlines()[0]}"
+    if not catalog.points:
+        yield "There is no recovery point."
+        return
+    point = catalog.points[0]
+    suffix = "" if point.complete else ", which is incomplete"
+    yield f"The newest recovery point is {point.id}, started at {format_timestamp(point.created)}{suffix}."
 
 
 def runbook_directory() -> Path:
@@ -63,11 +113,6 @@ def load_pages(directory: Path) -> tuple[RunbookPage, ...]:
     return tuple(_load_page(directory, file) for file in sorted(files, key=lambda file: (file.parent, file.name)))
 
 
-def load_pages_by_path(directory: Path) -> dict[str, RunbookPage]:
-    """Load all pages, keyed by the repository path that audit rules refer to."""
-    return {f"{DIRECTORY}/{page.situation}.md": page for page in load_pages(directory)}
-
-
 def find_page(available: tuple[RunbookPage, ...], situation: str) -> RunbookPage:
     """Return the page for a situation name or an audit rule id.
 
@@ -75,9 +120,8 @@ def find_page(available: tuple[RunbookPage, ...], situation: str) -> RunbookPage
         UsageError: no page matches.
     """
     rule_path = next((rule.runbook for rule in RULES if rule.id == situation), "")
-    names = {situation, f"audit/{situation}", rule_path.removeprefix(f"{DIRECTORY}/").removesuffix(".md")}
     for page in available:
-        if page.situation in names:
+        if page.situation in {situation, f"audit/{situation}"} or page.path == rule_path:
             return page
     raise UsageError(
         f"no runbook found for {situation!r}", "list the runbooks with drkit runbook, or pass the id of an audit rule"
@@ -99,9 +143,9 @@ def _load_page(directory: Path, file: Path) -> RunbookPage:
     situation = _situation_name(parent / file.name)
     # Exit code annotations on code blocks are only for the tests that run them.
     return RunbookPage(
-        situation,
-        heading.removeprefix("# ").strip(),
-        _LINK.sub(rewrite_link, _EXIT_ANNOTATION.sub(r"\1", rest.strip("\n"))),
+        situation=situation,
+        title=heading.removeprefix("# ").strip(),
+        text=_LINK.sub(rewrite_link, _EXIT_ANNOTATION.sub(r"\1", rest.strip("\n"))),
     )
 
 
@@ -232,7 +276,7 @@ def _database_names(config: Config) -> Iterator[tuple[str, str]]:
     databases = [database for database in config.databases if isinstance(database, CnpgDatabase)]
     databases.sort(key=lambda database: database.cnpg != config.drills.database)  # prefer the database that drills use
     for database in databases[:1]:
-        namespace, _, name = database.cnpg.partition("/")
+        namespace, name = Ref.parse(database.cnpg)
         yield "PostgreSQL's namespace", namespace
         yield "PostgreSQL cluster", name
         yield from (("database", name) for name in (database.databases or [])[:1])
@@ -254,18 +298,19 @@ def _names_from_patches(config: Config) -> Iterator[tuple[str, str]]:
 def _names_from_point(point: Point, cluster: str) -> Iterator[tuple[str, str]]:
     """Yield the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
     for source in point.stored_sources:
-        parts = source.name.split("/")
-        is_cnpg = parts[0] == "database" and len(parts) == 4  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
-        if is_cnpg and cluster in {"", "/".join(parts[1:3])}:
-            yield from zip(("PostgreSQL's namespace", "PostgreSQL cluster", "database"), parts[1:], strict=True)
+        located = find_kind(source.kind).locate_database(source.name)
+        if located and cluster in {"", str(located[0])}:
+            (namespace, name), database = located
+            yield "PostgreSQL's namespace", namespace
+            yield "PostgreSQL cluster", name
+            yield "database", database
             return
 
 
 _ANY_PLACEHOLDER: Final = re.compile("|".join(f"({placeholder.pattern})" for placeholder in PLACEHOLDERS), re.MULTILINE)
 
 
-@dataclass(frozen=True)
-class FilledPage:
+class FilledPage(Value):
     """A runbook page with the user's names filled in.
 
     Attributes:
@@ -281,16 +326,6 @@ class FilledPage:
     names: Mapping[str, str]
     examples: Mapping[str, str]
     notes: Sequence[str] = ()
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "situation": self.situation,
-            "title": self.title,
-            "names": dict(self.names),
-            "examples": dict(self.examples),
-            "notes": list(self.notes),
-            "text": self.text,
-        }
 
     @property
     def preamble(self) -> tuple[str, ...]:
@@ -317,10 +352,16 @@ def fill_page(page: RunbookPage, user_names: Mapping[str, str], notes: Sequence[
         examples[example.key] = match[0].strip('"')
         return match[0]
 
-    return FilledPage(page.situation, page.title, _ANY_PLACEHOLDER.sub(substitute, page.text), names, examples, notes)
+    return FilledPage(
+        situation=page.situation,
+        title=page.title,
+        text=_ANY_PLACEHOLDER.sub(substitute, page.text),
+        names=names,
+        examples=examples,
+        notes=notes,
+    )
 
 
-def render_printable_page(filled: FilledPage, footer: str) -> str:
+def render_printable_page(page: FilledPage, today: date) -> str:
     """Render a runbook as a self-contained HTML page."""
-    body = (*html.html_list("Before you begin", filled.preamble), render_markdown(filled.text))
-    return html.html_document(filled.title, _STYLE, body, footer)
+    return render_page("runbook.html", page=page, today=today)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -25,14 +23,8 @@ from drkit.cli.completion import complete_scenarios
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
-    from drkit.drill.report.verdict_text import SkippedScenario
-    from drkit.drill.resolved_scenario import Drill, DrillPrediction
-    from drkit.drill.run_suite import DrillPreview, SuiteRun
-    from drkit.drill.scenario_files import ScenarioFile
-    from drkit.drill.scenario_model import Scenario
+    from drkit.drill.report.suite_report import SuiteResult
+    from drkit.drill.scenario_list import ListedScenario
     from drkit.drill.verdict import Verdict
 
 
@@ -70,60 +62,25 @@ def list_scenarios(
     Needs no configuration. Scenarios in chaos/ next to drkit.yaml are added to the built-in ones, and override those
     with the same name.
     """
-    from drkit.drill import history
-    from drkit.drill.scenario_files import find_scenarios, load_scenarios, schema_text
+    from drkit.drill import scenario_list
+    from drkit.drill.scenario_files import schema_text
 
     if schema:
         print(schema_text(), end="")
         return
-    scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
-    last = history.newest_verdicts()
+    result = scenario_list.list_scenarios(config_file)
     if as_json:
-        show_json(
-            {"scenarios": [_scenario_as_json(entry, scenario, last.get(entry.name)) for entry, scenario in scenarios]}
-        )
+        show_json(result)
         return
-    rows = [
-        [entry.name, _describe_last_run(last.get(entry.name)), printable(scenario.title)]
-        for entry, scenario in scenarios
-    ]
+    rows = [[entry.name, _describe_last_run(entry), printable(entry.title)] for entry in result.scenarios]
     print_table(["NAME", "LAST VERDICT", "TITLE"], rows)
-    for entry, _ in scenarios:
-        if entry.replaces:
+    for entry in result.scenarios:
+        if entry.replaces_shipped:
             print_line(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
 
 
-def _find_optional_config(explicit: Path | None) -> Path | None:
-    from drkit.common.config.loader import find_config
-    from drkit.common.errors import ConfigurationError
-
-    if explicit is not None and not explicit.is_file():
-        raise ConfigurationError(f"{explicit}: no such file", "correct or omit --config")
-    try:
-        return find_config(explicit)
-    except ConfigurationError:
-        return None
-
-
-def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: Verdict | None) -> dict[str, Any]:
-    return {
-        "name": entry.name,
-        "title": scenario.title,
-        "file": str(entry.file),
-        "last_verdict": None if last is None else last.outcome,
-        "last_run": None if last is None else {"run": last.run, "started": last.started, "cluster": last.cluster},
-        "suite": list(scenario.suite),
-        "lab_only": scenario.lab_only,
-        "replaces_shipped": entry.replaces,
-    }
-
-
-def _describe_last_run(last: Verdict | None) -> str:
-    from drkit.drill.verdict import outcome_label
-
-    if last is None:
-        return "never run"
-    return printable(f"{outcome_label(last.outcome)} {last.started.partition('T')[0]}")
+def _describe_last_run(entry: ListedScenario) -> str:
+    return f"{entry.last_verdict} {entry.last_run.started:%Y-%m-%d}" if entry.last_run else "never run"
 
 
 @handle_errors
@@ -150,34 +107,26 @@ def run(
 
     Faults are always reverted. Faults left by an earlier run are reverted first.
     """
-    from drkit.common.config.loader import find_config
-    from drkit.common.errors import UsageError
-    from drkit.drill.refusals import check_forceable
-    from drkit.drill.run_suite import SuiteRunner
-    from drkit.drill.scenario_files import find_scenario, load_scenarios, load_suite
-    from drkit.vault.site import read_own_config
+    from drkit.common.errors import PreflightFailed
+    from drkit.drill.report.suite_report import render_preview
+    from drkit.drill.run_suite import DrillRequest, preview_suite, run_suite
 
-    if bool(names) == bool(suite):
-        raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
-    path = find_config(config_file)
-    scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
-    check_forceable(force or ())  # a usage error comes before an error in the configuration
-    config, _ = read_own_config(path)  # verdicts are recorded under the name
+    request = DrillRequest(config_file=config_file, names=names or (), suite=suite, repeat=repeat, forced=force or ())
+    if plan:
+        with reporter() as progress:
+            preview = preview_suite(request, progress)
+        if as_json:
+            show_json(preview)
+        else:
+            print_line(render_preview(preview))
+        raise typer.Exit(PreflightFailed.exit_code if preview.problem else 0)
     with reporter() as progress:
-        runner = SuiteRunner(config, path, progress, predictor=_predict, forced=force or ())
-        if plan:
-            _show_plans(*runner.plan(scenarios), as_json=as_json)
-            return
-        result = runner.run(suite or "run", scenarios * repeat)
-    _show_runs(result, as_json=as_json)
-    raise typer.Exit(result.total.exit_code)
-
-
-def _predict(api: KubeApi, hosts: Iterable[Node], config: Config, drill: Drill) -> DrillPrediction:
-    from drkit.audit.drill_prediction import predict_drill
-    from drkit_lab.balancer_checks import read_lab_health_checks
-
-    return predict_drill(api, hosts, config, drill, read_lab_health_checks(config))
+        result = run_suite(request, progress)
+    if as_json:
+        show_json(result)
+    else:
+        _print_suite(result)
+    raise typer.Exit(result.exit_code)
 
 
 @handle_errors
@@ -186,18 +135,16 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.common.config.loader import find_config, load_config
-    from drkit.drill.run_suite import SuiteRunner
+    from drkit.drill.undo_drills import undo_drills
 
-    path = find_config(config_file)
     with reporter() as progress:
-        result = SuiteRunner(load_config(path), path, progress, predictor=_predict).undo()
+        result = undo_drills(config_file, progress)
     if as_json:
-        show_json({"reverted": result.done, "failed": result.failed})
+        show_json(result)
     else:
-        for line in result.done:
+        for line in result.reverted:
             print_line(printable(line))
-        if not result.done and not result.failed:
+        if not result.reverted and not result.failed:
             print_line("nothing to revert")
         for line in result.failed:
             print_line(f"NOT reverted: {printable(line)}")
@@ -226,83 +173,39 @@ def report(
     The reports are written next to the record. The same record always gives the same verdict.
     """
     from drkit.common.errors import UsageError
-    from drkit.drill import history
-    from drkit.drill.judge import judge
+    from drkit.drill.history import report_drill, report_trend
+    from drkit.drill.report.trend import render_trend
 
     if record is not None and trend:
         raise UsageError("expected either RECORD or --trend SCENARIO")
     if trend:
-        _report_trend(trend, as_json=as_json)
+        result = report_trend(trend)
+        if as_json:
+            show_json(result)
+        else:
+            print_lines(render_trend(result))
         return
-    path = record or history.newest_record()
-    if path is None:
-        raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
-    verdict = judge.judge_file(path)
-    try:
-        reports = history.write_reports(path, verdict)
-    except OSError as error:
-        raise UsageError(
-            f"{path}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
-        ) from error
+    verdict = report_drill(record)
     if as_json:
-        show_json(history.verdict_json(verdict, reports))
+        show_json(verdict)
     else:
-        _print_verdict(verdict, reports.page)
+        _print_verdict(verdict)
     raise typer.Exit(verdict.exit_code)
 
 
-def _report_trend(scenario: str, *, as_json: bool) -> None:
-    from drkit.common.errors import UsageError
-    from drkit.drill import history
-    from drkit.drill.report.trend import build_trend, render_trend
+def _print_verdict(verdict: Verdict) -> None:
+    from drkit.drill.report.verdict_text import render_verdict, render_verdict_summary
 
-    verdicts, unreadable = history.read_verdicts(history.drills_dir())
-    trend = build_trend(scenario, verdicts)
-    if not trend.runs:
-        available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
-        raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
-    if as_json:
-        show_json({**trend.as_json(), "unreadable": unreadable})
-        return
-    print_lines([*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable)])
+    print_lines(render_verdict(verdict) if is_verbose() else render_verdict_summary(verdict))
+    if verdict.files:
+        print_line(f"page: {verdict.files.page}")
 
 
-def _print_verdict(verdict: Verdict, page: Path) -> None:
-    from drkit.drill.report import verdict_text
+def _print_suite(result: SuiteResult) -> None:
+    from drkit.drill.report.suite_report import render_suite
 
-    render = verdict_text.render_verdict if is_verbose() else verdict_text.render_verdict_summary
-    print_lines([*render(verdict), f"page: {page}"])
-
-
-def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario], *, as_json: bool) -> None:
-    """Print the plans. Exit with 16 if a drill would be refused, or if none applies to the cluster."""
-    from drkit.common.errors import PreflightFailed
-
-    refused = ", ".join(preview.plan.drill.scenario for preview in plans if preview.is_refused)
-    problem = f"{refused} would be refused" if refused else ""
-    if not plans:
-        problem = "no scenario can be run"
-    if as_json:
-        show_json({"plans": [plan.as_json() for plan in plans], "not_run": [asdict(entry) for entry in skipped]})
-    else:
-        verdict = [f"NOT READY: {problem}"] if problem else []
-        reasons = [f"{entry.scenario}: cannot be run: {entry.reason}" for entry in skipped]
-        sections = filter(None, (verdict, *(plan.text() for plan in plans), reasons, verdict))
-        print_line("\n\n".join("\n".join(map(printable, section)) for section in sections))
-    if problem:
-        raise typer.Exit(PreflightFailed.exit_code)
-
-
-def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
-    from drkit.drill import history
-    from drkit.drill.report import verdict_text
-
-    if as_json:
-        verdicts = [history.verdict_json(verdict, reports) for verdict, reports in result.verdicts]
-        show_json({**result.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in result.reports]})
-        return
-    for verdict, reports in result.verdicts:
-        _print_verdict(verdict, reports.page)
+    for verdict in result.verdicts:
+        _print_verdict(verdict)
         print()
-    if len(result.verdicts) != 1 or result.total.not_run:
-        print_lines([*verdict_text.render_suite(result.total), *(f"report: {path}" for path in result.reports)])
+    if len(result.verdicts) != 1 or result.not_run:
+        print_lines([*render_suite(result), *(f"report: {path}" for path in result.reports)])

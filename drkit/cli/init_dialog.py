@@ -61,7 +61,7 @@ def run_init(request: InitRequest) -> None:
         raise config_file.file_exists_error(request.to)
     options = replace(request.options, vault=parse_vault_location(request.options.vault))
     if request.database:
-        discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
+        discovery = DiscoveredCluster(name=options.name, vault=options.vault, database=request.database)
     else:
         discovery = discover_cluster(options)
     discovery, dsn = _choose_database(request, discovery)
@@ -99,7 +99,7 @@ def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tupl
         else:
             reporter().note(f"connected to {dsn.display_name}")
             name = discovery.database or dsn.database or "postgres"
-            return DiscoveredCluster(discovery.name, vault=discovery.vault, database=name), text
+            return DiscoveredCluster(name=discovery.name, vault=discovery.vault, database=name), text
 
 
 def _wants_one_database(request: InitRequest, discovery: DiscoveredCluster) -> bool:
@@ -124,7 +124,7 @@ def _ask_for_cluster(options: InitOptions) -> DiscoveredCluster | None:
         if discovery.machines:
             return discovery
         failed = [item for item in discovery.missing if item.subject.startswith(("kubeconfig", "nodes"))]
-        reasons = "".join(f": {item.reason}\n{item.hint}" for item in failed[:1])
+        reasons = "".join(f": {item.message}\n{item.hint}" for item in failed[:1])
         print_notice(f"found no nodes through {path}{reasons}".strip())
     return None
 
@@ -149,7 +149,7 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
     name, vault = discovery.name or discovery.database or "k3s", discovery.vault
     directory = str(request.to.with_name("backups").absolute())
     if not request.interactive:
-        return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
+        return discovery.replace(name=name, vault=vault or (directory if discovery.database else ""))
     if not discovery.name:
         name = _ask_for_name(name, request.to)
     while not vault:
@@ -162,7 +162,7 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
             print_notice(f"{error.message}\n{error.hint}".strip())
         else:
             vault = location
-    return replace(discovery, name=name, vault=vault)
+    return discovery.replace(name=name, vault=vault)
 
 
 def _ask_for_name(default: str, config: Path) -> str:
@@ -206,18 +206,18 @@ def _print_discovery(discovery: DiscoveredCluster) -> None:
     lines = [f"kubeconfig: {discovery.kubeconfig}"] if discovery.kubeconfig else []
     for node in discovery.machines:
         role = "server" if node.is_server else "agent"
-        lines.append(f"{role}: {node.name} at {node.address}{'' if node.ssh_error else ', SSH works'}")
+        lines.append(f"{role}: {node.name} at {node.address}{'' if discovery.ssh_error(node) else ', SSH works'}")
     if discovery.machines and discovery.login.key:
         lines.append(f"SSH key: {discovery.login.key}")
     lines += [
-        f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
-        for cluster in discovery.postgres
+        f"PostgreSQL: {cluster}: {', '.join(databases) or 'databases unknown'}"
+        for cluster, databases in discovery.postgres.items()
     ]
     lines += [f"health URL: {probe.url}: {probe.message}" for probe in discovery.health_urls]
     if discovery.project is not None:
         lines.append(f"Hetzner: {discovery.project.server_type} in {discovery.project.location}")
     for item in discovery.missing:
-        lines.append(f"not found: {item.subject}: {' '.join(item.reason.split())}")
+        lines.append(f"not found: {item.subject}: {' '.join(item.message.split())}")
         if item.hint:
             lines.append(f"    hint: {item.hint}")
     print_lines(map(printable, lines))

@@ -22,8 +22,6 @@ from drkit.cli.completion import complete_runbooks
 
 if TYPE_CHECKING:
     from drkit.audit.runbook_pages import FilledPage
-    from drkit.common.config.model import Config
-    from drkit.vault.points.point import Point
 
 
 def add_to(app: typer.Typer) -> None:
@@ -52,64 +50,23 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     reports which names are examples.
     """
-    from drkit.audit.runbook_pages import collect_user_names, fill_page, find_page, load_pages, runbook_directory
-
-    runbooks = load_pages(runbook_directory())
-    if not situation:
-        if as_json:
-            show_json({"situations": [{"situation": page.situation, "title": page.title} for page in runbooks]})
-        else:
-            print_table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks])
-        return
-    page = find_page(runbooks, situation)
-    config, points, notes = _load_context(config_file)
-    filled = fill_page(page, collect_user_names(config, points), notes)
-    if html_file is not None:
-        _write_html(filled, html_file)
-    if as_json:
-        show_json(filled.as_json())
-    else:
-        _print_runbook(filled)
-
-
-def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point, ...], list[str]]:
-    """Return the configuration, the points (newest first) and notes. Errors become notes, so the runbook prints."""
-    from drkit.common.config.loader import find_config, load_config
-    from drkit.common.errors import DrkitError
-    from drkit.vault.borg import open_vaults
-    from drkit.vault.points.catalog import read_catalog
-    from drkit.vault.points.signing import load_verifier
-
-    config: Config | None = None
-    points: tuple[Point, ...] = ()
-    notes = []
-    try:
-        config = load_config(find_config(config_file))
-        catalog = read_catalog(config.cluster.name, open_vaults(config), load_verifier(config))
-    except DrkitError as error:
-        summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
-        notes.append(f"{summary}: {error.message.splitlines()[0]}")
-    else:
-        points = catalog.points
-        notes += [
-            f"Not all of the vaults could be read: {problem.message.splitlines()[0]}" for problem in catalog.problems
-        ]
-        if not points:
-            notes.append("There is no recovery point.")
-        for point in points[:1]:
-            suffix = "" if point.complete else ", which is incomplete"
-            notes.append(
-                f"The newest recovery point is {point.id}, started at {point.created:%Y-%m-%dT%H:%M:%SZ}{suffix}."
-            )
-    return config, points, notes
-
-
-def _write_html(page: FilledPage, file: Path) -> None:
-    from drkit.audit.runbook_pages import render_printable_page
+    from drkit.audit.runbook_pages import list_runbooks, read_runbook, render_printable_page
     from drkit.common.clock import SystemClock
 
-    footer = f"drkit runbook {page.situation}, printed on {SystemClock().now():%Y-%m-%d}"
-    write_report(file, render_printable_page(page, footer))
+    if not situation:
+        runbooks = list_runbooks()
+        if as_json:
+            show_json(runbooks)
+        else:
+            print_table(["SITUATION", "TITLE"], [[page.situation, page.title] for page in runbooks.situations])
+        return
+    page = read_runbook(situation, config_file)
+    if html_file is not None:
+        write_report(html_file, render_printable_page(page, SystemClock().now().date()))
+    if as_json:
+        show_json(page)
+    else:
+        _print_runbook(page)
 
 
 def _print_runbook(page: FilledPage) -> None:

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.common.errors import KubeUnreachable, SourceFailed
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
@@ -27,34 +28,23 @@ _UNITS = "KMGTPE"
 Role = Literal["primary", "replica"]
 
 
-@dataclass(frozen=True, order=True)
-class PostgresCluster:
-    """The name of a CloudNativePG cluster."""
-
-    namespace: str
-    name: str
-
-    def __str__(self) -> str:
-        return f"{self.namespace}/{self.name}"
-
-
 @dataclass(frozen=True)
 class PostgresInstance:
     """A running PostgreSQL server. ``container_id`` changes with every restart."""
 
-    cluster: PostgresCluster
+    cluster: Ref
     pod: str
     role: Role
     container_id: str
 
 
-def list_clusters(kube: KubeApi) -> list[PostgresCluster]:
+def list_clusters(kube: KubeApi) -> list[Ref]:
     """Return the clusters of all namespaces, or an empty list if CloudNativePG is not installed."""
     objects = list_if_served(kube, f"{ROOT}/clusters")
-    return sorted(PostgresCluster(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
+    return sorted(Ref(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
 
 
-def wait_for_instance(kube: KubeApi, cluster: PostgresCluster, preferred: Role) -> PostgresInstance:
+def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance:
     """Return the instance to back up, waiting through a failover or an API server restart.
 
     Raises:
@@ -81,7 +71,7 @@ def wait_for_instance(kube: KubeApi, cluster: PostgresCluster, preferred: Role) 
     return result
 
 
-def current_primary(kube: KubeApi, cluster: PostgresCluster) -> PostgresInstance | str:
+def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
     """Return the primary, or the reason why there is none.
 
     Raises:
@@ -102,11 +92,11 @@ def is_still_running(kube: KubeApi, expected: PostgresInstance) -> bool:
     )
 
 
-def _current_instance(kube: KubeApi, cluster: PostgresCluster, preferred: Role) -> PostgresInstance | str:
+def _current_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance | str:
     return choose_instance(cluster, *_get_cluster_and_pods(kube, cluster), preferred)
 
 
-def _get_cluster_and_pods(kube: KubeApi, cluster: PostgresCluster) -> tuple[Object, list[Object]]:
+def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[Object, list[Object]]:
     namespace = quote(cluster.namespace, safe="")
     obj = get_if_exists(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
     if obj is None:
@@ -118,13 +108,13 @@ def _get_cluster_and_pods(kube: KubeApi, cluster: PostgresCluster) -> tuple[Obje
     return obj, pods
 
 
-def ready_instances(cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object]) -> list[PostgresInstance]:
+def ready_instances(cluster: Ref, cluster_object: Object, pods: Iterable[Object]) -> list[PostgresInstance]:
     """Return the ready instances sorted by name, without a primary that is being replaced."""
     return _instances(cluster, cluster_object, pods, include_unready=False)
 
 
 def _instances(
-    cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object], *, include_unready: bool
+    cluster: Ref, cluster_object: Object, pods: Iterable[Object], *, include_unready: bool
 ) -> list[PostgresInstance]:
     status = cluster_object.get("status") or {}
     primary, settled = status.get("currentPrimary"), status.get("targetPrimary") == status.get("currentPrimary")
@@ -143,7 +133,7 @@ def _instances(
 
 
 def choose_instance(
-    cluster: PostgresCluster, cluster_object: Object, pods: Iterable[Object], preferred: Role
+    cluster: Ref, cluster_object: Object, pods: Iterable[Object], preferred: Role
 ) -> PostgresInstance | str:
     """Return an instance in the preferred role, else the primary, else the reason why there is none."""
     status = cluster_object.get("status") or {}
@@ -165,17 +155,6 @@ def _container_id(pod: Object, *, include_unready: bool) -> str:
     server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
     usable = server.get("ready") or (include_unready and "running" in (server.get("state") or {}))
     return str(server.get("containerID", "")) if usable else ""
-
-
-def synchronous_mode(cluster: Object) -> str:
-    """Return a Cluster's data durability, ``required`` or ``preferred``; empty for asynchronous replication.
-
-    The legacy settings ``minSyncReplicas`` and ``maxSyncReplicas`` behave like ``preferred``.
-    """
-    if fields.number(cluster, "spec", "postgresql", "synchronous", "number"):
-        return fields.text(cluster, "spec", "postgresql", "synchronous", "dataDurability") or "required"
-    legacy = any(fields.integer(cluster, "spec", key) for key in ("minSyncReplicas", "maxSyncReplicas"))
-    return "preferred" if legacy else ""
 
 
 def volume_bytes(cluster: Object, section: str = "storage") -> int | None:

@@ -7,8 +7,9 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from pydantic import Field
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
@@ -63,8 +64,8 @@ class PatchResult:
         note: a warning, for example about a controller that will revert the patch.
     """
 
-    number: int
-    subject: str
+    number: Annotated[int, Field(serialization_alias="patch")]
+    subject: Annotated[str, Field(serialization_alias="object")]
     state: str
     change: ObjectChange | None = None
     owners: str = ""
@@ -79,17 +80,6 @@ class PatchResult:
     def fields(self) -> tuple[str, ...]:
         """The paths of the fields that differ; empty if the object is missing."""
         return tuple(field.path for field in self.change.fields) if self.change else ()
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "patch": self.number,
-            "object": self.subject,
-            "state": self.state,
-            "change": self.change.as_json() if self.change else None,
-            "owners": self.owners,
-            "reason": self.reason,
-            "note": self.note,
-        }
 
 
 def compute_drift(kind: Resource, live: Object | None, desired: Object) -> ObjectChange | None:

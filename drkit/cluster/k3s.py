@@ -6,10 +6,9 @@ docs.k3s.io/installation/configuration and pkg/configfilearg/parser.go in k3s.
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
@@ -289,32 +288,9 @@ def api_port(kubeconfig: bytes) -> int:
     return int(match[1]) if match else API_PORT
 
 
-def node_args(node: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the arguments that k3s records on its Node object. They include those from configuration files."""
-    try:
-        args = json.loads(fields.text(node, "metadata", "annotations", "k3s.io/node-args"))
-    except (ValueError, RecursionError):
-        return ()
-    return tuple(arg for arg in args if isinstance(arg, str)) if isinstance(args, list) else ()
-
-
-def node_api_port(node: Mapping[str, Any]) -> int:
-    """Return the port on which a server's API listens, according to its Node object."""
-    return _node_port(node, "https-listen-port") or API_PORT
-
-
-def node_supervisor_port(node: Mapping[str, Any]) -> int:
-    """Return the port on which other nodes join a server, according to its Node object."""
-    return _node_port(node, "supervisor-port") or node_api_port(node)
-
-
-def node_client_port(node: Mapping[str, Any]) -> int:
-    """Return the loopback port of an agent's proxy to the API, according to its Node object."""
-    return _node_port(node, "lb-server-port") or CLIENT_PORT
-
-
-def _node_port(node: Mapping[str, Any], flag: str) -> int:
-    values = list(fields.flag_values(node_args(node), flag))
+def port_argument(args: Iterable[str], flag: str) -> int:
+    """Return the port that the last use of a flag sets, or 0."""
+    values = list(fields.flag_values(args, flag))
     return _parse_port(values[-1]) if values else 0
 
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import GenericAlias
 from typing import Any, Generic, TypeVar
 
 from drkit.common.redaction import mask_document
@@ -57,15 +58,19 @@ class Journal(Generic[T]):
 
     def append(self, entry: T, *, sync: bool = True) -> None:
         """Add an entry. With ``sync``, it survives a power cut once this returns."""
-        document = self.redact(to_document(entry, self.declared))
-        line = json.dumps(document, separators=(",", ":")).encode() + b"\n"
+        self.extend([entry], sync=sync)
+
+    def extend(self, entries: Iterable[T], *, sync: bool = True) -> None:
+        """Add several entries with one write."""
+        documents = map(self.redact, to_document(list(entries), GenericAlias(list, self.declared)))
+        data = "".join(json.dumps(document, separators=(",", ":")) + "\n" for document in documents).encode()
         handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         try:
             size = os.fstat(handle).st_size
             if size and os.pread(handle, 1, size - 1) != b"\n":
-                line = b"\n" + line  # a crash truncated the last entry
-            while line:  # after a short write, the next one reports the full disk
-                line = line[os.write(handle, line) :]
+                data = b"\n" + data  # a crash truncated the last entry
+            while data:  # after a short write, the next one reports the full disk
+                data = data[os.write(handle, data) :]
             if sync:
                 os.fsync(handle)
         finally:
@@ -81,9 +86,20 @@ class Journal(Generic[T]):
             ValueError: an entry has another format.
         """
         with self.path.open("rb") as file:
-            for line in file:
-                try:
-                    document = json.loads(line)
-                except ValueError:
-                    continue
-                yield from_document(self.declared, document)
+            yield from self._parse(file)
+
+    def read_after(self, offset: int) -> tuple[list[T], int]:
+        """Return the complete entries from a byte offset on, and the offset for the next call."""
+        with self.path.open("rb") as file:
+            file.seek(offset)
+            data = file.read()
+        end = data.rfind(b"\n") + 1
+        return list(self._parse(data[:end].splitlines())), offset + end
+
+    def _parse(self, lines: Iterable[bytes]) -> Iterator[T]:
+        for line in lines:
+            try:
+                document = json.loads(line)
+            except ValueError:
+                continue
+            yield from_document(self.declared, document)

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import TypeVar
 from urllib.parse import urlsplit
 
+from drkit.cluster.views.network_views import ServiceView
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.pod_view import PodView
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
 from drkit.drill.probes.probe_database import DATABASE
@@ -33,15 +35,7 @@ from drkit.drill.scenario_model import (
     TcpProbeSpec,
     validate_url,
 )
-from drkit.drill.snapshot import (
-    ClusterSnapshot,
-    NodeInfo,
-    PodInfo,
-    ServiceInfo,
-    find_postgres,
-    find_primary,
-    primary_pods,
-)
+from drkit.drill.snapshot import ClusterSnapshot, find_postgres, find_primary
 
 Item = TypeVar("Item")
 Resolved = TypeVar("Resolved")
@@ -88,7 +82,7 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
         needed=scenario.needed,
         settle_seconds=scenario.settle,
         expect=tuple(scenario.expect),
-        hold=tuple(scenario.hold),
+        invariants=tuple(scenario.invariants),
         during=scenario.during or "",
         lab_only=scenario.lab_only,
     )
@@ -114,16 +108,22 @@ def _resolve_fault(number: int, fault: FaultSpec, snapshot: ClusterSnapshot) -> 
         nodes = _select_nodes(label, fault, selector, snapshot)
         targets = [(node.name, _discover_options(label, fault, node, snapshot)) for node in nodes]
     else:
-        targets = [(str(pod), {}) for pod in _select_pods(label, selector, snapshot)]
-    gap = 0.0 if selector.which == "all" else fault.lasts + fault.after
+        targets = [(str(pod.ref), {}) for pod in _select_pods(label, selector, snapshot)]
+    gap = 0.0 if selector.which == "all" else fault.duration + fault.after
     options = fault.options.model_dump()
     return [
-        Injection(fault.fault, target, gap if index else fault.after, fault.lasts, {**options, **discovered})
+        Injection(
+            fault=fault.fault,
+            target=target,
+            after=gap if index else fault.after,
+            duration=fault.duration,
+            options={**options, **discovered},
+        )
         for index, (target, discovered) in enumerate(targets)
     ]
 
 
-def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeInfo]:
+def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeView]:
     matching = _matching_nodes(label, selector, snapshot)
     if len(matching) < selector.of_at_least:
         raise PreflightFailed(
@@ -146,7 +146,7 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
     return eligible if selector.which == "each" else eligible[:1]
 
 
-def _describe_count(nodes: Sequence[NodeInfo]) -> str:
+def _describe_count(nodes: Sequence[NodeView]) -> str:
     match nodes:
         case []:
             return "is none"
@@ -156,36 +156,36 @@ def _describe_count(nodes: Sequence[NodeInfo]) -> str:
             return f"are {len(nodes)}: {', '.join(node.name for node in nodes)}"
 
 
-def _matching_nodes(label: str, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeInfo]:
+def _matching_nodes(label: str, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeView]:
     """Return the nodes that match the selector, preferred ones first, whether eligible or not."""
     by_name = _sorted_nodes(snapshot)
     servers = [node for node in by_name if node.is_server]
     workers = [node for node in by_name if not node.is_server]
     match selector.node:
         case "worker":
-            primaries = {pod.node for pod in primary_pods(snapshot)}
+            primaries = {pod.node for pod in map(snapshot.primary_pod, snapshot.databases) if pod}
             return sorted(workers, key=lambda node: node.name in primaries)
         case "worker-with-primary" | "with-primary":
             pod = find_primary(label, selector.cluster, snapshot)
             if selector.node == "worker-with-primary" and pod.node in {node.name for node in servers}:
                 raise PreflightFailed(
-                    f"{label}: expected the PostgreSQL primary on a worker; {pod} runs on {pod.node}, a server",
+                    f"{label}: expected the PostgreSQL primary on a worker; {pod.ref} runs on {pod.node}, a server",
                     "`on: {node: with-primary}` selects the primary's node regardless of its role",
                 )
             return [node for node in by_name if node.name == pod.node]
         case "control-plane":
             return servers
         case "etcd":
-            return [node for node in servers if "etcd" in node.roles]
+            return [node for node in servers if node.is_etcd_member]
         case "any":
             return [*servers, *workers]
 
 
-def _sorted_nodes(snapshot: ClusterSnapshot) -> list[NodeInfo]:
+def _sorted_nodes(snapshot: ClusterSnapshot) -> list[NodeView]:
     return sorted(snapshot.nodes, key=lambda node: node.name)
 
 
-def _ineligibility_reason(fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot) -> str:
+def _ineligibility_reason(fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> str:
     if not node.ready:
         return "is not ready"
     match fault.fault:
@@ -195,19 +195,19 @@ def _ineligibility_reason(fault: FaultSpec, node: NodeInfo, snapshot: ClusterSna
             return "is not a target of the load balancer"
         case "isolate-from-api" | "block-client" if node.is_server:
             return "serves the API itself"
-        case "cordon" | "drain" if not node.schedulable:
+        case "cordon" | "drain" if node.cordoned:
             return "is already cordoned"
         case _:
             return ""
 
 
-def _discover_options(label: str, fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot) -> dict[str, object]:
+def _discover_options(label: str, fault: FaultSpec, node: NodeView, snapshot: ClusterSnapshot) -> dict[str, object]:
     """Return the fault options that come from the cluster; see ``drkit.drill.scenario_model``."""
     options: dict[str, object] = {}
     for key in FAULT_KINDS[fault.fault].discovered:
         if key == PEERS:
             others = [peer for peer in _sorted_nodes(snapshot) if peer.name != node.name]
-            options[key] = [address for peer in others for address in (*peer.addresses, *peer.pod_ranges)]
+            options[key] = [address for peer in others for address in (*peer.ips, *peer.pod_ranges)]
         elif key == SERVERS:
             options[key] = _all_api_endpoints(snapshot)
         elif key == EACH_SERVER:
@@ -228,18 +228,19 @@ def _all_api_endpoints(snapshot: ClusterSnapshot) -> list[str]:
 def _api_endpoints_by_server(snapshot: ClusterSnapshot) -> list[list[str]]:
     ports = sorted({int(endpoint.rpartition(":")[2]) for endpoint in snapshot.api})
     servers = [node for node in _sorted_nodes(snapshot) if node.is_server]
-    return [[join_host_port(address, port) for address in node.addresses for port in ports] for node in servers]
+    return [[join_host_port(address, port) for address in node.ips for port in ports] for node in servers]
 
 
-def _select_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodInfo]:
+def _select_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodView]:
     matching = [
         pod
         for pod in _candidate_pods(label, selector, snapshot)
         if selector.namespace in {None, pod.namespace} and selector.labels.items() <= pod.labels.items()
+        if not (pod.has_ended or pod.terminating)
     ]
     ready = [pod for pod in matching if pod.ready]
     if len(ready) < selector.of_at_least:
-        details = ", ".join(f"{pod} {'is' if pod.ready else 'is not'} ready" for pod in matching)
+        details = ", ".join(f"{pod.ref} {'is' if pod.ready else 'is not'} ready" for pod in matching)
         raise PreflightFailed(
             f"{label}: expected at least {selector.of_at_least} ready pod{'s' * (selector.of_at_least > 1)}: "
             f"{_describe_selector(selector)}; {details or 'there is none'}",
@@ -254,7 +255,7 @@ def _describe_selector(selector: PodSelector) -> str:
     return " ".join(word for word in words if word)
 
 
-def _candidate_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodInfo]:
+def _candidate_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot) -> list[PodView]:
     if selector.pod == "coredns":
         system = (pod for pod in snapshot.pods if pod.namespace == "kube-system")
         return [pod for pod in system if _DNS_LABELS.items() <= pod.labels.items()]
@@ -264,9 +265,8 @@ def _candidate_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot
         return [find_primary(label, selector.cluster, snapshot)]
     cluster = find_postgres(label, selector.cluster, snapshot)
     if selector.pod == "pooler":
-        return [pod for pooler in snapshot.poolers_of(cluster) for pod in snapshot.pods_of_pooler(pooler)]
-    pods = (snapshot.pod(cluster.namespace, name) for name in cluster.instances if name != cluster.primary)
-    return [pod for pod in pods if pod is not None]
+        return [pod for pooler in snapshot.poolers_of(cluster) for pod in snapshot.pods_of(pooler)]
+    return [pod for pod in snapshot.pods_of(cluster) if pod.name != cluster.primary]
 
 
 def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
@@ -307,7 +307,7 @@ def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
     named = []
     for probe in all_probes:
         seen[probe.name] += 1
-        named.append(probe if totals[probe.name] == 1 else replace(probe, name=f"{probe.name} #{seen[probe.name]}"))
+        named.append(probe if totals[probe.name] == 1 else probe.replace(name=f"{probe.name} #{seen[probe.name]}"))
     return tuple(named)
 
 
@@ -317,7 +317,14 @@ def _build_probe(
     prefix = "page" if spec.kind == "http" else spec.kind
     name = f"{spec.name or prefix}/{label}" if several or not spec.name else spec.name
     return Probe(
-        name, spec.kind, endpoint, spec.every, spec.timeout, spec.window, session=spec.session, options=dict(options)
+        name=name,
+        kind=spec.kind,
+        where=endpoint,
+        every=spec.every,
+        timeout=spec.timeout,
+        window=spec.window,
+        session=spec.session,
+        options=dict(options),
     )
 
 
@@ -346,37 +353,35 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
 def _sql_probe(spec: SqlReadProbeSpec | SqlWriteProbeSpec, snapshot: ClusterSnapshot) -> Probe:
     label = f"probe {spec.kind}"
     cluster = find_postgres(label, spec.cluster, snapshot)
-    poolers = [pooler for pooler in snapshot.poolers_of(cluster) if pooler.kind == "rw"]
+    poolers = [pooler for pooler in snapshot.poolers_of(cluster) if pooler.role == "rw"]
     if spec.through == "pooler" and not poolers:
-        raise PreflightFailed(f"{label}: {cluster} has no pooler of type rw", "remove `through: pooler`")
+        raise PreflightFailed(f"{label}: {cluster.ref} has no pooler of type rw", "remove `through: pooler`")
     if poolers and spec.through in {None, "pooler"}:
-        name = poolers[0].name
+        ref = poolers[0].ref
     else:
-        name = f"{cluster.name}-{'ro' if spec.through == 'replicas' else 'rw'}"
-    service = next((service for service in snapshot.services if str(service) == f"{cluster.namespace}/{name}"), None)
-    if service is None or not service.ports:
-        raise PreflightFailed(
-            f"{label}: there is no service {cluster.namespace}/{name}", f"kubectl get services -n {cluster.namespace}"
-        )
+        ref = cluster.service("ro" if spec.through == "replicas" else "rw")
+    service = snapshot.service(ref)
+    if service is None or not service.cluster_ports:
+        raise PreflightFailed(f"{label}: there is no service {ref}", f"kubectl get services -n {cluster.namespace}")
     options = {
-        "cluster": str(cluster),
-        "service": str(service),
-        "address": join_host_port(service.address, service.ports[0]),
+        "cluster": str(cluster.ref),
+        "service": str(service.ref),
+        "address": join_host_port(service.cluster_ip, service.cluster_ports[0]),
         "database": DATABASE,
         "via": spec.via,
     }
-    return _build_probe(spec, name, f"{service}:{service.ports[0]}/{DATABASE}", options)
+    return _build_probe(spec, ref.name, f"{ref}:{service.cluster_ports[0]}/{DATABASE}", options)
 
 
 def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
     if spec.at == "client":
         return [_agent_proxy_probe(spec, snapshot, affected_nodes)]
     if spec.at == "kubeconfig":
-        servers = list(snapshot.servers)
+        servers = snapshot.default_api
     elif spec.at == "each":
         servers = [f"https://{endpoint}" for endpoint in snapshot.api]
     else:
-        affected = {address for node in snapshot.nodes if node.name in affected_nodes for address in node.addresses}
+        affected = {address for node in snapshot.nodes if node.name in affected_nodes for address in node.ips}
         servers = [f"https://{endpoint}" for endpoint in snapshot.api if _host(endpoint) not in affected]
     if not servers:
         raise PreflightFailed(
@@ -416,10 +421,10 @@ def _dns_probe(spec: DnsProbeSpec, snapshot: ClusterSnapshot) -> Probe:
             "probe dns: there is no DNS service: kube-system, label k8s-app=kube-dns, port 53",
             "`kubectl get services -n kube-system --show-labels` lists the services",
         )
-    options = {"service": str(service), "address": join_host_port(service.address, _DNS_PORT), "host": spec.host}
+    options = {"service": str(service.ref), "address": join_host_port(service.cluster_ip, _DNS_PORT), "host": spec.host}
     return _build_probe(spec, spec.host.rstrip("."), f"{spec.host} at {options['address']}", options)
 
 
-def _is_dns(service: ServiceInfo) -> bool:
+def _is_dns(service: ServiceView) -> bool:
     has_labels = _DNS_LABELS.items() <= service.labels.items()
-    return service.namespace == "kube-system" and has_labels and _DNS_PORT in service.ports
+    return service.namespace == "kube-system" and has_labels and _DNS_PORT in service.cluster_ports

@@ -1,27 +1,23 @@
-"""The threads that watch resources, API servers, the load balancer and PostgreSQL during a drill."""
+"""The threads that watch resources, API servers and the load balancer during a drill."""
 
 from __future__ import annotations
 
-import json
-import os
-import select
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final, Self
+from typing import Self
 
-from drkit.cluster.cnpg import ROOT
-from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Watch, WatchableApi
-from drkit.cluster.nodes.inventory import NODES
-from drkit.cluster.sql.pod_client import PodClient
+from drkit.cluster.views.network_views import SliceView
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.views.view import ObjectView
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
-from drkit.drill import object_changes, record
+from drkit.drill import object_changes
 from drkit.drill.object_changes import ChangeWriter, ClusterChange, diff_views
-from drkit.drill.probes.probe_database import DATABASE
 from drkit.drill.record import API_LOST, API_RESTORED, Recorder
 from drkit.providers.provider import TargetHealth
 
@@ -37,21 +33,6 @@ PING_SECONDS = 0.5
 SILENCE_SECONDS = 2.5
 _MONITOR_SECONDS = 0.1
 _PING_PATH = "/api/v1/namespaces/kube-system"
-
-
-_SAMPLER_SILENCE_SECONDS: Final = 10.0
-"""A node that loses its power closes no connection."""
-_SAMPLER_RETRY_SECONDS: Final = 3.0
-_SAMPLER_POLL_SECONDS: Final = 0.2
-_MAX_SAMPLE_BYTES: Final = 64 * 1024
-# Applications may run long queries at any time, so only their waits for a standby count.
-_WAIT_EVENTS_QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
- select case when datname = '{DATABASE}' then '{record.PROBES}' else '{record.APPLICATIONS}' end as clients,
-  wait_event_type || ':' || wait_event as event, extract(epoch from max(now() - query_start)) as seconds
- from pg_stat_activity
- where backend_type = 'client backend' and state = 'active' and query_start < now() - interval '1 second'
-  and wait_event_type <> 'Client' and (datname = '{DATABASE}' or wait_event = 'SyncRep')
- group by 1, 2) waits"""  # noqa: S608 - constants
 
 
 class ClusterWatcher:
@@ -75,11 +56,11 @@ class ClusterWatcher:
     ) -> None:
         writer = ChangeWriter(recorder)
         self._servers = ApiServerPool(apis, writer)
-        self._synced = {kind.name: threading.Event() for kind in WATCHED_KINDS}
+        self._synced = {kind: threading.Event() for kind in WATCHED_KINDS}
         self._threads = [
             threading.Thread(
-                target=KindWatcher(kind, self._servers, writer, self._synced[kind.name]).run,
-                name=f"follow {kind.name}",
+                target=KindWatcher(kind, self._servers, writer, self._synced[kind]).run,
+                name=f"follow {kind}",
                 daemon=True,
             )
             for kind in WATCHED_KINDS
@@ -111,21 +92,12 @@ class ClusterWatcher:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 
-@dataclass(frozen=True)
-class WatchedKind:
-    """A resource to watch: its name, its list path and the function that builds its views."""
-
-    name: str
-    path: str
-    view: Callable[[Object], object_changes.View]
-
-
-WATCHED_KINDS = (
-    WatchedKind("nodes", NODES, object_changes.node_view),
-    WatchedKind("pods", "/api/v1/pods", object_changes.pod_view),
-    WatchedKind("endpointslices", "/apis/discovery.k8s.io/v1/endpointslices", object_changes.slice_view),
-    WatchedKind("clusters.postgresql.cnpg.io", f"{ROOT}/clusters", object_changes.postgres_view),
-)
+WATCHED_KINDS: dict[str, type[ObjectView]] = {
+    "nodes": NodeView,
+    "pods": PodView,
+    "endpointslices": SliceView,
+    "clusters.postgresql.cnpg.io": PostgresView,
+}
 
 
 class WatchedServer:
@@ -255,10 +227,10 @@ class KindWatcher:
         synced: set after the first list. Changes are recorded from then on.
     """
 
-    def __init__(
-        self, kind: WatchedKind, servers: ApiServerPool, writer: ChangeWriter, synced: threading.Event
-    ) -> None:
+    def __init__(self, kind: str, servers: ApiServerPool, writer: ChangeWriter, synced: threading.Event) -> None:
         self._kind, self._servers, self._writer, self._synced = kind, servers, writer, synced
+        self._view_type = WATCHED_KINDS[kind]
+        self._path = self._view_type.resource.path
         self._views: object_changes.Views = {}
         self._known_until = 0.0
         """The monotonic time up to which all changes are known."""
@@ -281,47 +253,45 @@ class KindWatcher:
                 if error.status == HTTPStatus.NOT_FOUND and not self._views:
                     self._synced.set()  # the cluster has no such kind
                     return
-                self._writer.report_error(self._kind.name, error.message)
+                self._writer.report_error(self._kind, error.message)
                 polling, pause = polling or error.status in _WATCH_REFUSED_STATUSES, _REFUSED_RETRY_SECONDS
             except KubeUnreachable:
                 pass  # the server pool reports lost servers
             except DrkitError as error:
-                self._writer.report_error(self._kind.name, error.message)
+                self._writer.report_error(self._kind, error.message)
             except KeyboardInterrupt:
                 return  # drkit is shutting down
             except Exception as error:  # noqa: BLE001 - the drill must continue
-                self._writer.report_error(self._kind.name, repr(error))
+                self._writer.report_error(self._kind, repr(error))
             self._servers.stopped.wait(pause)
 
     def _list_and_watch(self, server: WatchedServer) -> None:
         listed: object_changes.Views = {}
         version = ""
-        for page in server.api.pages(self._kind.path):
+        for page in server.api.pages(self._path):
             listed |= self._to_views(page["items"])
             version = str(page["metadata"].get("resourceVersion", ""))
         self._apply_list(listed)
-        with server.api.watch(self._kind.path, version) as watch, self._servers.track(server, watch) as tracked:
-            self._writer.clear_error(self._kind.name)
+        with server.api.watch(self._path, version) as watch, self._servers.track(server, watch) as tracked:
+            self._writer.clear_error(self._kind)
             try:
                 for event_type, obj in watch.changes():
-                    view = self._kind.view(obj)
+                    view = self._view_type.of(obj)
                     if event_type == "DELETED":
-                        after = {name: other for name, other in self._views.items() if name != view.name}
+                        after = {name: other for name, other in self._views.items() if name != str(view.ref)}
                     else:
-                        after = {**self._views, view.name: view}
+                        after = {**self._views, str(view.ref): view}
                     self._apply_change(after)
             finally:
                 # A silent watch proves that nothing changed only while its server responded.
                 self._known_until = max(self._known_until, tracked.last_response)
 
     def _poll(self, server: WatchedServer) -> None:
-        began = time.monotonic()
-        self._apply_list(
-            self._to_views(server.api.get(f"{self._kind.path}?resourceVersion=0").get("items") or ()), began
-        )
+        started = time.monotonic()
+        self._apply_list(self._to_views(server.api.get(f"{self._path}?resourceVersion=0").get("items") or ()), started)
 
     def _to_views(self, items: Iterable[Object]) -> object_changes.Views:
-        return {view.name: view for view in map(self._kind.view, items)}
+        return {str(view.ref): view for view in map(self._view_type.of, items)}
 
     def _apply_list(self, listed: object_changes.Views, as_of: float | None = None) -> None:
         """Store a list result and, except for the first, record the changes with their uncertainty."""
@@ -387,74 +357,3 @@ class TrackedWatch:
         The value is frozen on abort, because the server may return before the watching thread notices.
         """
         return self._server.last_response if self._last_response is None else self._last_response
-
-
-@contextmanager
-def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodClient]]) -> Iterator[None]:
-    """Record what sessions wait for on these PostgreSQL instances, each given with its cluster's name.
-
-    A probe that times out cannot tell a dead server from one whose commits wait for a standby; ``pg_stat_activity``
-    can. The sampler connects as superuser, so it gets a reserved slot when clients have used up the others.
-    """
-    stop = threading.Event()
-    threads = [
-        threading.Thread(
-            target=_WaitEventSampler(recorder, cluster, server, stop).run, name=f"waits {server.pod}", daemon=True
-        )
-        for cluster, server in instances
-    ]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        for thread in threads:
-            thread.join(_SAMPLER_RETRY_SECONDS)
-
-
-class _WaitEventSampler:
-    def __init__(self, recorder: record.Recorder, cluster: str, server: PodClient, stop: threading.Event) -> None:
-        self._writer, self._cluster, self._server, self._stop = ChangeWriter(recorder), cluster, server, stop
-        self._began: dict[tuple[str, str], float] = {}
-        self._sampled = False
-
-    def run(self) -> None:
-        while not self._stop.is_set():
-            try:
-                with self._server.poll(_WAIT_EVENTS_QUERY) as running:
-                    try:
-                        for line in self._lines(running.fileno()):
-                            self._sampled = True
-                            self._update(json.loads(line or b"[]"))
-                    finally:
-                        self._update([])
-            except (DrkitError, OSError, ValueError) as error:
-                # Failures after the first sample are caused by the fault.
-                if not self._sampled and not self._stop.is_set():
-                    self._writer.report_error(f"the wait events of {self._server.address}", str(error))
-            self._stop.wait(_SAMPLER_RETRY_SECONDS)
-
-    def _lines(self, fd: int) -> Iterator[bytes]:
-        poller, rest, last_data = select.poll(), b"", time.monotonic()
-        poller.register(fd, select.POLLIN)
-        while not self._stop.is_set() and time.monotonic() - last_data < _SAMPLER_SILENCE_SECONDS:
-            if poller.poll(_SAMPLER_POLL_SECONDS * 1000):
-                block, last_data = os.read(fd, _MAX_SAMPLE_BYTES), time.monotonic()
-                if not block or len(rest) > _MAX_SAMPLE_BYTES:
-                    return
-                *lines, rest = (rest + block).split(b"\n")
-                yield from lines
-
-    def _update(self, sample: object) -> None:
-        now, current = time.monotonic(), {}
-        for row in fields.items(sample):
-            key = fields.text(row, "clients"), fields.text(row, "event")
-            current[key] = self._began.get(key, now - (fields.number(row, "seconds") or 0))
-        for (clients, event), began in self._began.items():
-            if (clients, event) not in current:
-                details = {"instance": self._server.pod, "clients": clients, "event": event}
-                self._writer.write(
-                    [ClusterChange(record.WAIT_ENDED, self._cluster, {**details, "seconds": f"{now - began:.3f}"})]
-                )
-        self._began = current

@@ -7,34 +7,31 @@ A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from drkit.common import process, state
 from drkit.common.clock import Clock
-from drkit.common.errors import ClusterBusy
-from drkit.common.redaction import mask
+from drkit.common.errors import ClusterBusy, UsageError
 from drkit.common.state import state_dir
-from drkit.common.text_format import printable_json
-from drkit.drill import record
-from drkit.drill.report import verdict_page
-from drkit.drill.report.verdict_text import SuiteResult
-from drkit.drill.verdict import EXIT_CODES, Verdict
+from drkit.common.state_files import StateFile
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.record import RecordEntry, read_record
+from drkit.drill.report.suite_report import SuiteResult
+from drkit.drill.report.trend import Trend, build_trend
+from drkit.drill.report.verdict_page import render_verdict_page
+from drkit.drill.verdict import DrillFiles, Verdict
 
 RECORD_SUFFIX, VERDICT_SUFFIX = ".jsonl", ".verdict.json"
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
+_RECORD_HINT = "pass the JSON Lines file whose path `drkit drill run` printed, with the same version of drkit"
 _LOCK_TIMEOUT = 60.0
 """Also the number of drills that can start at once, since each holds the lock for up to a second."""
 RETAINED_RUNS = 30
 """Records and HTML reports to keep per scenario. Each run takes a megabyte or more."""
-
-
-_VERDICT_ADAPTER = TypeAdapter(Verdict)
 
 
 def drills_dir() -> Path:
@@ -97,84 +94,76 @@ def newest_verdicts(cluster: str | None = None) -> dict[str, Verdict]:
         run = path.name.removesuffix(VERDICT_SUFFIX)
         scenario = run.partition("-")[2]
         if _RUN_NAME.fullmatch(run) and scenario not in by_scenario:
-            with suppress(OSError, ValueError):
-                verdict = read_verdict(path)
-                if verdict.scenario == scenario and cluster in {None, verdict.cluster}:
-                    by_scenario[scenario] = verdict
+            verdict = verdict_file(path).read()
+            if verdict and verdict.scenario == scenario and cluster in {None, verdict.cluster}:
+                by_scenario[scenario] = verdict
     return dict(sorted(by_scenario.items()))
 
 
-@dataclass(frozen=True)
-class DrillFiles:
-    """The paths of a drill's record and reports."""
-
-    record: Path
-    verdict: Path
-    page: Path
-
-    def as_json(self) -> dict[str, str]:
-        return {name: str(path) for name, path in vars(self).items()}
+def verdict_file(path: Path) -> StateFile[Verdict | None]:
+    """Return a stored verdict."""
+    return StateFile(path, Verdict, default=None)
 
 
-def report_paths(path: Path) -> DrillFiles:
-    """Return the report paths for the record at ``path``."""
-    name = path.name.removesuffix(RECORD_SUFFIX)
-    return DrillFiles(path, *(path.with_name(f"{name}{suffix}") for suffix in (VERDICT_SUFFIX, ".html")))
-
-
-def write_reports(path: Path, verdict: Verdict) -> DrillFiles:
-    """Write each report for the record at ``path`` atomically, and return the paths.
+def report_drill(record: Path | None) -> Verdict:
+    """Judge a record, by default the newest, and write its reports next to it.
 
     Raises:
-        OSError: the record cannot be read or a report cannot be written.
+        UsageError: there is no such record, or the reports cannot be written.
     """
-    files = report_paths(path)
-    _write_redacted(files.verdict, printable_json(verdict.as_json()) + "\n")
-    _write_redacted(files.page, verdict_page.render_verdict_page(verdict, list(record.read_record(path))))
+    path = record or newest_record()
+    if path is None:
+        raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
+    try:
+        entries = read_record(path)
+        verdict = judge_record(entries)
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror}", _RECORD_HINT) from error
+    except ValueError as error:
+        reason = "an entry has another format" if isinstance(error, ValidationError) else error
+        raise UsageError(f"{path} is not a drill record: {reason}", _RECORD_HINT) from error
+    return verdict.replace(files=_write_reports(path, verdict, entries))
+
+
+def _write_reports(record: Path, verdict: Verdict, entries: Sequence[RecordEntry]) -> DrillFiles:
+    """Write both reports. They need no masking, because the record is masked."""
+    run = record.name.removesuffix(RECORD_SUFFIX)
+    files = DrillFiles(
+        record=record, verdict=record.with_name(run + VERDICT_SUFFIX), page=record.with_name(f"{run}.html")
+    )
+    try:
+        verdict_file(files.verdict).write(verdict)
+        state.write_durably(files.page, render_verdict_page(verdict, entries))
+    except OSError as error:
+        raise UsageError(
+            f"{record}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
+        ) from error
     return files
 
 
-def verdict_json(verdict: Verdict, files: DrillFiles) -> dict[str, Any]:
-    """Return the ``--json`` output: the verdict and the report paths."""
-    return {**verdict.as_json(), "files": files.as_json()}
-
-
-def write_suite(directory: Path, name: str, suite: SuiteResult) -> Path:
-    """Write a suite's result as JSON and return its path."""
-    path = directory / f"{name}.suite.json"
-    _write_redacted(path, printable_json(suite.as_json()) + "\n")
-    return path
-
-
-def _write_redacted(path: Path, text: str) -> None:
-    state.write_durably(path, mask(text))
-
-
-def read_verdict(path: Path) -> Verdict:
-    """Read a verdict written by ``write_reports``.
-
-    Raises:
-        ValueError: the file contains no valid verdict.
-        OSError: the file cannot be read.
-    """
-    try:
-        verdict = _VERDICT_ADAPTER.validate_json(path.read_bytes())
-    except ValidationError as error:
-        first = error.errors()[0]
-        location = ".".join(map(str, first["loc"]))
-        raise ValueError(f"{path.name} has no verdict: {location}: {first['msg']}") from error
-    if verdict.outcome not in EXIT_CODES:
-        raise ValueError(f"{path.name} has no verdict: outcome {verdict.outcome!r}")
-    return verdict
+def store_suite(result: SuiteResult, ended: datetime) -> SuiteResult:
+    """Write a suite's result, and return it with the path."""
+    path = drills_dir() / f"{run_name(result.suite, ended)}.suite.json"
+    StateFile(path, SuiteResult, default=result).write(result)
+    return result.replace(reports=(path,))
 
 
 def read_verdicts(directory: Path) -> tuple[list[Verdict], list[str]]:
-    """Return all verdicts in a directory, and an error message for each unreadable one."""
-    verdicts: list[Verdict] = []
-    errors: list[str] = []
-    for path in sorted(directory.glob(f"*{VERDICT_SUFFIX}")):
-        try:
-            verdicts.append(read_verdict(path))
-        except (ValueError, OSError) as error:
-            errors.append(str(error))
-    return verdicts, errors
+    """Return all verdicts in a directory, and a message for each file that has none."""
+    stored = {path.name: verdict_file(path).read() for path in sorted(directory.glob(f"*{VERDICT_SUFFIX}"))}
+    unreadable = [f"{name} has no verdict" for name, verdict in stored.items() if verdict is None]
+    return [verdict for verdict in stored.values() if verdict], unreadable
+
+
+def report_trend(scenario: str) -> Trend:
+    """Return the trend of a scenario's stored verdicts.
+
+    Raises:
+        UsageError: the scenario has none.
+    """
+    verdicts, unreadable = read_verdicts(drills_dir())
+    trend = build_trend(scenario, verdicts)
+    if not trend.runs:
+        available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
+        raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
+    return trend.replace(unreadable=tuple(unreadable))

@@ -7,16 +7,17 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
+from drkit.cluster.views.node_view import NodeView
 from drkit.common import shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
-from drkit.drill.cluster_health import NODE, subject_name
+from drkit.common.waiting import poll
+from drkit.drill.cluster_health import health_subject
 from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
 from drkit.drill.faults.fault import Fault, FaultContext
+from drkit.drill.faults.fill_disk import FillDisk
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
 from drkit.drill.faults.provider_faults import Detach, PowerOff
-from drkit.drill.faults.resource_faults import FillDisk, PressMemory
-from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.record import (
     ACKNOWLEDGED,
     ARMED,
@@ -49,9 +50,7 @@ FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "isolate": Isolate,
     "isolate-from-api": IsolateFromApi,
     "block-client": BlockClient,
-    "slow-network": SlowNetwork,
     "fill-disk": FillDisk,
-    "press-memory": PressMemory,
     "kill-process": KillProcess,
     "restart-service": RestartService,
     "upgrade-k3s": UpgradeK3s,
@@ -114,7 +113,7 @@ class FaultInjector:
         """
         for number, fault in enumerate(self._faults):
             seconds = (
-                sum(injection.after for injection in self._injections[: number + 1]) + self._injections[number].lasts
+                sum(injection.after for injection in self._injections[: number + 1]) + self._injections[number].duration
             )
             location = fault.arm(seconds + number * _RECOVERY_SECONDS + CONFIRM_SECONDS + TIMER_MARGIN_SECONDS)
             self._record_phase(number, ARMED, location)
@@ -161,11 +160,11 @@ class FaultInjector:
             return
         self._record_phase(number, SENT)
         sent = time.monotonic()
-        self._end_times[number] = sent + injection.lasts
+        self._end_times[number] = sent + injection.duration
         self._sent[number].set()
         self._record_phase(number, ACKNOWLEDGED, fault.inject())
         if self._confirm(number, fault):
-            self._stopping.wait(max(0.0, sent + injection.lasts - time.monotonic()))
+            self._stopping.wait(max(0.0, sent + injection.duration - time.monotonic()))
         else:
             # The run is already invalid, so skip the remaining faults.
             self._stopping.set()
@@ -178,16 +177,20 @@ class FaultInjector:
         Raises:
             FaultFailed: the cluster did not recover in time.
         """
-        deadline = time.monotonic() + _RECOVERY_SECONDS
-        while pending := self._pending_recovery(number):
-            if self._stopping.wait(_POLL_SECONDS):
-                return False
-            if time.monotonic() > deadline:
-                injection = self._injections[number]
-                raise FaultFailed(
-                    f"{injection.fault} of {injection.target} was not injected: {pending}",
-                    "the cluster needs more time to recover from the previous fault",
-                )
+        pending = poll(
+            lambda: self._pending_recovery(number),
+            until=lambda pending: not pending or self._stopping.is_set(),
+            seconds=_RECOVERY_SECONDS,
+            interval=_POLL_SECONDS,
+        )
+        if self._stopping.is_set():
+            return False
+        if pending:
+            injection = self._injections[number]
+            raise FaultFailed(
+                f"{injection.fault} of {injection.target} was not injected: {pending}",
+                "the cluster needs more time to recover from the previous fault",
+            )
         return True
 
     def _pending_recovery(self, number: int) -> str:
@@ -206,27 +209,31 @@ class FaultInjector:
         if len(expired) < number:
             active = {self._injections[index].target for index in range(number) if index not in expired}
             recovering = {self._injections[index].target for index in expired} - active
-            subjects = tuple(f"{subject_name(NODE, '', node)} " for node in recovering)
+            subjects = tuple(f"{health_subject(NodeView(name=node))} " for node in recovering)
             problems = [problem for problem in problems if problem.startswith(subjects)]
         return "; ".join(problems)
 
     def _confirm(self, number: int, fault: Fault) -> bool:
         """Poll for the effect. The timeout starts after the injection, which is slow for a drain."""
         started, reason = time.monotonic(), ""
-        while time.monotonic() < started + CONFIRM_SECONDS:
+
+        def observe() -> str:
+            nonlocal reason
             try:
-                effect = fault.confirm()
+                return fault.confirm()
             except DrkitError as error:  # the target may be briefly unreachable
-                effect, reason = "", f": {error.message}"
-            if effect:
-                self._record_phase(number, CONFIRMED, effect)
-                return True
-            if self._stopping.wait(_POLL_SECONDS):
-                break
-        self._record_phase(
-            number, UNCONFIRMED, f"its effect was not seen within {time.monotonic() - started:.0f} s{reason}"
+                reason = f": {error.message}"
+                return ""
+
+        effect = poll(
+            observe, until=lambda seen: seen or self._stopping.is_set(), seconds=CONFIRM_SECONDS, interval=_POLL_SECONDS
         )
-        return False
+        if effect:
+            self._record_phase(number, CONFIRMED, effect)
+        else:
+            waited = time.monotonic() - started
+            self._record_phase(number, UNCONFIRMED, f"its effect was not seen within {waited:.0f} s{reason}")
+        return bool(effect)
 
     def _revert(self, number: int, fault: Fault) -> None:
         """Revert unconditionally, since a fault can take effect without being acknowledged."""

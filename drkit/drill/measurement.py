@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 import socket
 import struct
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -13,16 +12,16 @@ from urllib.parse import urlsplit
 
 import dns.message
 
-from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, WatchableApi, list_if_served
+from drkit.cluster.kube.api import KubeApi, WatchableApi
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.nodes.inventory import is_port_open
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.pod_client import PodClient
-from drkit.common import process
+from drkit.cluster.views.network_views import NetworkPolicyView
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, ProberFailed
-from drkit.drill import cluster_watcher
-from drkit.drill.cluster_health import POD, SERVICE, Objects
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
+from drkit.drill import wait_events
 from drkit.drill.cluster_watcher import ClusterWatcher
 from drkit.drill.probes import prober
 from drkit.drill.probes.probe_database import ROLE
@@ -40,7 +39,16 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.record import Recorder
 from drkit.drill.refusals import TUNNELED_KINDS
-from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED, Probe
+from drkit.drill.resolved_scenario import (
+    CONTROL,
+    DNS,
+    HTTP,
+    KUBE_API,
+    SQL_KINDS,
+    TCP,
+    VIA_AFFECTED,
+    Probe,
+)
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.provider import TargetHealth
 
@@ -49,7 +57,6 @@ _WATCH_SECONDS = 30.0
 _PORTS = {"http": 80, "https": 443}
 
 
-POLICIES = "/apis/networking.k8s.io/v1/networkpolicies"
 _REQUIRED_SUCCESSES = 8
 """One success is not enough: the Service may have picked a pod on the tunnel's own node."""
 _CHECK_TIMEOUT, _RESPONSE_TIMEOUT, _PAUSE_SECONDS = 10.0, 3.0, 0.2
@@ -84,7 +91,7 @@ class ProbeContext:
     run: str
     access: ApiAccess
     ingress_address: str
-    passwords: Mapping[str, str]
+    passwords: Mapping[Ref, str]
     unaffected_nodes: Sequence[Node]
     affected_nodes: Sequence[Node] = ()
 
@@ -107,7 +114,7 @@ class Measurement:
     targets: Callable[[], Iterable[TargetHealth]] | None
     poll_interval: float
     lease_lost: Callable[[], str]
-    instances: Sequence[tuple[str, PodClient]]
+    instances: Sequence[tuple[Ref, PodClient]]
 
     @contextmanager
     def __call__(self, recorder: Recorder) -> Iterator[RunGuard]:
@@ -119,7 +126,7 @@ class Measurement:
         """
         with ExitStack() as stack:
             watcher = stack.enter_context(ClusterWatcher(recorder, self.apis, self.targets, self.poll_interval))
-            stack.enter_context(cluster_watcher.sample_wait_events(recorder, self.instances))
+            stack.enter_context(wait_events.sample_wait_events(recorder, self.instances))
             tunnels = stack.enter_context(TunnelPool())
             configs = connect_probes(self.probes, self.context, tunnels)
             running = stack.enter_context(prober.start_prober(recorder.path, recorder.start, configs, tunnels))
@@ -145,7 +152,7 @@ def _connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> Any
         return HttpRequest(options["url"], _http_address(options, context.ingress_address))
     if probe.kind == TCP:
         return TcpRequest(_parse_address(options["address"]))
-    if probe.kind in {SQL_READ, SQL_WRITE}:
+    if probe.kind in SQL_KINDS:
         return _sql_connection(probe, context, tunnels)
     if probe.kind == KUBE_API:
         return _api_connection(options, context, tunnels)
@@ -168,7 +175,7 @@ def _http_address(options: Mapping[str, str], ingress_address: str) -> ProbeAddr
 def _sql_connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> SqlRequest:
     via = context.affected_nodes if probe.options["via"] == VIA_AFFECTED else context.unaffected_nodes
     address = _tunnel_to(probe.options["address"], via, tunnels)
-    database, password = probe.options["database"], context.passwords[probe.options["cluster"]]
+    database, password = probe.options["database"], context.passwords[probe.cluster]
     # Inside the cluster, PgBouncer and PostgreSQL use no TLS or certificates for internal names.
     dsn = f"host={address.host} port={address.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
     return SqlRequest(dsn, context.run, address)
@@ -212,7 +219,6 @@ def _parse_address(address: str) -> ProbeAddress:
 
 def unreachable_services(
     api: KubeApi,
-    objects: Objects,
     snapshot: ClusterSnapshot,
     probes: Sequence[Probe],
     unaffected_nodes: Sequence[Node],
@@ -230,19 +236,19 @@ def unreachable_services(
     Raises:
         NodeUnreachable: a tunnel could not be opened.
     """
-    messages: dict[str, str] = {}
+    messages: dict[Ref, str] = {}
     with TunnelPool() as tunnels:
         for probe in probes:
             nodes = affected_nodes if probe.options.get("via") == VIA_AFFECTED else unaffected_nodes
-            if probe.kind not in TUNNELED_KINDS or not nodes or probe.options["service"] in messages:
+            if probe.kind not in TUNNELED_KINDS or not nodes or probe.service in messages:
                 continue
             host, _, port = probe.options["address"].rpartition(":")
             tunnels.open(probe.name, nodes, host.strip("[]"), int(port))
             local_address = tunnels.addresses[probe.name]
             if local_address is None or not _responds(local_address, _handshake_request(probe)):
-                service = probe.options["service"]
+                service = probe.service
                 blocks = [block for node in nodes for block in _source_blocks(snapshot, node.name)]
-                hint = _reachability_hint(_ingress_policies(api, objects, service), blocks)
+                hint = _reachability_hint(_ingress_policies(api, snapshot, service), blocks)
                 problem = f"{service} is unreachable from {nodes[0].name}, the tunnel node of {probe.name}"
                 messages[service] = f"{problem}: {hint}"
     return tuple(messages.values())
@@ -258,41 +264,29 @@ def _handshake_request(probe: Probe) -> bytes:
 
 def _responds(address: Address, hello: bytes) -> bool:
     """Require actual responses, because the local end of a tunnel accepts any connection."""
-    deadline, successes = time.monotonic() + _CHECK_TIMEOUT, 0
-    while successes < _REQUIRED_SUCCESSES and time.monotonic() < deadline:
+
+    def answers() -> bool:
         try:
             with socket.create_connection(address, _RESPONSE_TIMEOUT) as connection:
                 connection.sendall(hello)
-                answered = bool(connection.recv(1))
+                return bool(connection.recv(1))
         except OSError:
-            answered = False
-        successes = successes + 1 if answered else 0
-        if not answered:
-            process.pause(_PAUSE_SECONDS)
-    return successes == _REQUIRED_SUCCESSES
+            return False
+
+    return poll(
+        lambda: all(answers() for _ in range(_REQUIRED_SUCCESSES)), seconds=_CHECK_TIMEOUT, interval=_PAUSE_SECONDS
+    )
 
 
-def _ingress_policies(api: KubeApi, objects: Objects, service: str) -> list[str]:
+def _ingress_policies(api: KubeApi, snapshot: ClusterSnapshot, ref: Ref) -> list[str]:
     """Return the policies that restrict ingress to a service's pods; empty if listing fails."""
-    matches = (candidate for candidate in objects.get(SERVICE, ()) if fields.qualified_name(candidate) == service)
-    selector = {"matchLabels": fields.strings(next(matches, {}), "spec", "selector")}
-    namespace = service.partition("/")[0]
-    pods = [
-        fields.labels(pod)
-        for pod in objects.get(POD, ())
-        if fields.namespace(pod) == namespace and fields.selector_matches(selector, fields.labels(pod))
-    ]
+    service = snapshot.service(ref)
+    pods = [pod for pod in snapshot.pods if service and service.selects(pod.namespace, pod.labels)]
     try:
-        policies = list(list_if_served(api, POLICIES))
+        policies = NetworkPolicyView.read_all(api)
     except DrkitError:
         return []
-    return sorted(
-        f"{namespace}/{fields.name(policy)}"
-        for policy in policies
-        if fields.namespace(policy) == namespace
-        and "Ingress" in (fields.items(policy, "spec", "policyTypes") or ["Ingress"])
-        and any(fields.selector_matches(fields.mapping(policy, "spec", "podSelector"), labels) for labels in pods)
-    )
+    return sorted(str(policy.ref) for policy in policies if any(map(policy.restricts_ingress, pods)))
 
 
 def _source_blocks(snapshot: ClusterSnapshot, name: str) -> Iterator[str]:
@@ -304,7 +298,7 @@ def _source_blocks(snapshot: ClusterSnapshot, name: str) -> Iterator[str]:
     node = snapshot.node(name)
     if node is not None:
         sources = [ipaddress.ip_network(cidr, strict=False).network_address for cidr in node.pod_ranges]
-        sources += [ipaddress.ip_address(address) for address in node.addresses[:1]]
+        sources += [ipaddress.ip_address(address) for address in node.ips[:1]]
         yield from (str(ipaddress.ip_network(address)) for address in sources)
 
 

@@ -18,6 +18,7 @@ from typing import Protocol
 from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.progress import Reporter
+from drkit.common.waiting import poll
 from drkit.drill.faults.fault import Fault
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import (
@@ -27,7 +28,6 @@ from drkit.drill.record import (
     BROKEN,
     DONE,
     INTERRUPTED,
-    MAX_LINE_BYTES,
     OK,
     BeginEntry,
     ClusterEvent,
@@ -36,7 +36,7 @@ from drkit.drill.record import (
     RecordEntry,
     Recorder,
     SteadyStateCheck,
-    from_line,
+    record_journal,
 )
 from drkit.drill.resolved_scenario import Drill, series_name
 
@@ -81,10 +81,8 @@ class DrillComponents:
     concurrent_job: Callable[[Recorder], AbstractContextManager[None]]
 
 
-def run_phases(
-    path: Path, begin: Callable[[float], BeginEntry], drill: Drill, components: DrillComponents, reporter: Reporter
-) -> None:
-    """Run a drill and write its record to ``path``. ``begin`` builds the first entry.
+def run_phases(path: Path, begin: BeginEntry, components: DrillComponents, reporter: Reporter) -> None:
+    """Run the drill that ``begin`` describes, and write its record to ``path``.
 
     The faults are reverted and the record is closed even on errors.
 
@@ -92,20 +90,20 @@ def run_phases(
         Interrupted: a signal arrived. The message names any fault that could not be reverted.
         DrkitError: the drill failed.
     """
-    with Recorder(path, time.monotonic()) as recorder:
-        recorder.write(begin(0.0), durably=True)
-        runner = _PhaseRunner(recorder, drill, components, reporter)
-        try:
-            runner.execute()
-        except KeyboardInterrupt:
-            recorder.write(EndEntry(recorder.at(), INTERRUPTED), durably=True)
-            raise Interrupted(
-                f"interrupted; {runner.revert_failures or 'the faults are reverted'} (record: {path})"
-            ) from None
-        except DrkitError as error:
-            recorder.write(EndEntry(recorder.at(), BROKEN, error.message), durably=True)
-            raise
-        recorder.write(EndEntry(recorder.at(), DONE), durably=True)
+    recorder = Recorder(path, time.monotonic())
+    recorder.write(begin, durably=True)
+    runner = _PhaseRunner(recorder, begin.drill, components, reporter)
+    try:
+        runner.execute()
+    except KeyboardInterrupt:
+        recorder.write(EndEntry(recorder.at(), INTERRUPTED), durably=True)
+        raise Interrupted(
+            f"interrupted; {runner.revert_failures or 'the faults are reverted'} (record: {path})"
+        ) from None
+    except DrkitError as error:
+        recorder.write(EndEntry(recorder.at(), BROKEN, error.message), durably=True)
+        raise
+    recorder.write(EndEntry(recorder.at(), DONE), durably=True)
 
 
 class _PhaseRunner:
@@ -130,11 +128,8 @@ class _PhaseRunner:
         """Wait until the cluster is healthy and every probe has succeeded for long enough."""
         required = self._drill.steady_seconds
         with self._reporter.task(f"steady state, {required:.0f} s"):
-            deadline = time.monotonic() + _STEADY_TIMEOUT_FACTOR * required + _STEADY_EXTRA_SECONDS
-            while problems := self._current_problems(lambda: self._unhealthy_probes(required)):
-                if time.monotonic() > deadline:
-                    break
-                self._wait(guard)
+            seconds = _STEADY_TIMEOUT_FACTOR * required + _STEADY_EXTRA_SECONDS
+            problems = self._remaining_problems(guard, lambda: self._unhealthy_probes(required), seconds)
         return self._record_steady(BEFORE, problems)
 
     def _inject_faults(self, guard: MeasurementGuard) -> None:
@@ -147,7 +142,8 @@ class _PhaseRunner:
             try:
                 injector.start()
                 while not injector.done:
-                    self._wait(guard)
+                    _check_can_continue(guard)
+                    process.pause(_POLL_SECONDS)
             finally:
                 injector.stop()
                 self.revert_failures = "; ".join(
@@ -161,16 +157,29 @@ class _PhaseRunner:
 
     def _wait_for_recovery(self, guard: MeasurementGuard) -> None:
         with self._reporter.task("waiting until the cluster is healthy"):
-            deadline = time.monotonic() + self._drill.settle_seconds
-            while problems := self._current_problems(lambda: self._unhealthy_probes(0.0) or self._unstable_probes()):
-                if time.monotonic() > deadline:
-                    break
-                self._wait(guard)
+            seconds = self._drill.settle_seconds
+            problems = self._remaining_problems(
+                guard, lambda: self._unhealthy_probes(0.0) or self._unstable_probes(), seconds
+            )
         self._record_steady(AFTER, problems)
 
-    def _current_problems(self, probe_problems: Callable[[], Sequence[str]]) -> Sequence[str]:
-        """Check the probes, the cluster, and the probes again, since API requests can take seconds."""
-        return probe_problems() or self._components.problems() or probe_problems()
+    def _remaining_problems(
+        self, guard: MeasurementGuard, probe_problems: Callable[[], Sequence[str]], seconds: float
+    ) -> Sequence[str]:
+        """Wait until the probes and the cluster are healthy, and return the problems that are left after that time."""
+
+        def is_healthy(problems: Sequence[str]) -> bool:
+            if problems:
+                _check_can_continue(guard)
+            return not problems
+
+        return poll(
+            # Check the probes again at the end, since API requests can take seconds.
+            lambda: probe_problems() or self._components.problems() or probe_problems(),
+            until=is_healthy,
+            seconds=seconds,
+            interval=_POLL_SECONDS,
+        )
 
     def _unhealthy_probes(self, seconds: float) -> list[str]:
         return unhealthy_series(self._follower.poll().items(), self._recorder.at(), seconds, self._stale_seconds)
@@ -185,14 +194,14 @@ class _PhaseRunner:
 
     def _record_steady(self, when: str, problems: Sequence[str]) -> bool:
         self._recorder.write(
-            SteadyStateCheck(self._recorder.at(), when, holds=not problems, message="; ".join(problems)), durably=True
+            SteadyStateCheck(self._recorder.at(), when, healthy=not problems, message="; ".join(problems)), durably=True
         )
         return not problems
 
-    def _wait(self, guard: MeasurementGuard) -> None:
-        guard.check_alive()
-        process.check_interrupt()
-        process.pause(_POLL_SECONDS)
+
+def _check_can_continue(guard: MeasurementGuard) -> None:
+    guard.check_alive()
+    process.check_interrupt()
 
 
 @dataclass(frozen=True)
@@ -200,7 +209,7 @@ class SeriesStatus:
     """The current status of one series of probe requests.
 
     Attributes:
-        healthy_since: when the current run of successes began; None after a failure.
+        healthy_since: when the current run of successes started; None after a failure.
         last_due: when the newest completed request was due.
     """
 
@@ -245,20 +254,18 @@ class RecordFollower:
     """Tracks the expected series in a record that is still being written. Not thread-safe."""
 
     def __init__(self, path: Path, expected: Iterable[SeriesKey]) -> None:
-        self._path = path
+        self._journal = record_journal(path)
         self._position = 0
         self._statuses: dict[SeriesKey, SeriesStatus] = {key: SeriesStatus() for key in expected}
 
     def poll(self) -> dict[SeriesKey, SeriesStatus]:
         """Read the new entries and return the status of each series."""
-        with self._path.open("rb") as file:
-            file.seek(self._position)
-            while (line := file.readline(MAX_LINE_BYTES)).endswith(b"\n"):
-                self._position = file.tell()
-                self._apply(from_line(line))
+        entries, self._position = self._journal.read_after(self._position)
+        for entry in entries:
+            self._apply(entry)
         return dict(self._statuses)
 
-    def _apply(self, entry: RecordEntry | None) -> None:
+    def _apply(self, entry: RecordEntry) -> None:
         if isinstance(entry, ProbeResult) and (entry.probe, entry.session) in self._statuses:
             series = entry.probe, entry.session
             self._statuses[series] = self._statuses[series].with_result(entry)

@@ -2,51 +2,40 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from drkit.cluster import lease
-from drkit.cluster.cnpg import synchronous_mode
-from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, KubeClient, Object
+from drkit.cluster.kube.api import KubeApi, KubeClient
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.pod_client import PodClient
 from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.views.cluster_view import ClusterView
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.pod_view import BudgetView, PodView
+from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
-from drkit.drill.cluster_health import (
-    BUDGET,
-    CLUSTER,
-    DAEMON_SET,
-    DEPLOYMENT,
-    NODE,
-    POD,
-    POOLER,
-    STATEFUL_SET,
-    HealthProblem,
-    Objects,
-    is_etcd_voter,
-    subject_name,
-)
-from drkit.drill.faults.api_faults import is_evictable
+from drkit.drill.cluster_health import health_problem, health_subject
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.probes.probe_database import InstanceAccess
-from drkit.drill.refusals import BackupAge, BudgetStatus, EtcdMemberHealth, Preconditions
+from drkit.drill.refusals import BackupAge, BudgetStatus, Preconditions
 from drkit.drill.resolved_scenario import Drill
-from drkit.drill.snapshot import PostgresInfo
+from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.power_control import PowerControl
-from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.point import Point
 
 BACKUP_LIMIT = 26 * 3600.0
 """The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""
-_ETCD_LABEL = "node-role.kubernetes.io/etcd"
 _MAX_LISTED = 3
 
 _MAX_LAG_BYTES = 16 * 1024 * 1024
@@ -58,25 +47,18 @@ _STREAMING_QUERY = f"""select application_name from pg_catalog.pg_stat_replicati
  else pg_catalog.pg_current_wal_lsn() end, flush_lsn) <= {_MAX_LAG_BYTES}"""  # noqa: S608 - a constant
 
 
-def collect_preconditions(  # noqa: PLR0913 - independent keyword-only inputs
-    *,
-    now: datetime,
+def collect_preconditions(
+    snapshot: ClusterSnapshot,
     drills: DrillsConfig,
+    now: datetime,
+    *,
     lab: bool,
-    assessments: Sequence[FaultAssessment],
-    objects: Objects,
-    problems: Sequence[HealthProblem],
     api: KubeApi,
     read_catalog: Callable[[], Catalog],
     configured_sources: Collection[str] = (),
     holder: str = "",
-    nodes: Iterable[str] = (),
-    restores: Sequence[str] = (),
-    unreachable: Sequence[str] = (),
-    mismatched_servers: Sequence[str] = (),
-    local_node: str = "",
 ) -> Preconditions:
-    """Return the preconditions of a drill. Most arguments are fields of ``Preconditions``.
+    """Return the preconditions that do not depend on the scenario.
 
     Args:
         read_catalog: called only if the age of the backup is limited.
@@ -93,32 +75,25 @@ def collect_preconditions(  # noqa: PLR0913 - independent keyword-only inputs
         now=now,
         lab=lab,
         allowed=tuple(drills.allow),
-        assessments=tuple(assessments),
-        problems=tuple(problems),
-        members=etcd_members(objects.get(NODE, ())),
+        members=tuple(snapshot.etcd_members),
         lease_holder=None if current is not None and current.holder == holder else current,
         hours=drills.hours,
-        watchdog=_node_name(drills.watchdog or "", objects.get(NODE, ())),
+        watchdog=_node_name(drills.watchdog or "", snapshot.nodes),
         backup=BackupAge() if limit is None else _read_backup_age(read_catalog, configured_sources, limit),
-        budgets=tuple(parse_budget(resource, objects.get(POD, ())) for resource in objects.get(BUDGET, ())),
-        nodes=tuple(nodes),
-        restores=(*restores, *unfinished_restores(objects)),
-        unreachable=tuple(unreachable),
-        local_node=local_node,
-        mismatched_servers=tuple(mismatched_servers),
-        asynchronous=asynchronous_clusters(objects.get(CLUSTER, ()), objects.get(POD, ())),
+        budgets=tuple(budget_status(budget, snapshot.pods) for budget in snapshot.budgets),
+        asynchronous=asynchronous_clusters(snapshot),
     )
 
 
 def find_mismatched_servers(
-    power: PowerControl | None, drill: Drill, assessments: Sequence[FaultAssessment], nodes: Iterable[Object]
+    power: PowerControl | None, drill: Drill, assessments: Sequence[FaultAssessment], nodes: Iterable[NodeView]
 ) -> tuple[str, ...]:
     """Describe the targeted provider servers that share no address with the node of the same name.
 
     Raises:
         ProviderFailed: the provider does not respond.
     """
-    addresses_by_node = {fields.name(node): _addresses(node) for node in nodes}
+    addresses_by_node = {node.name: node.all_addresses for node in nodes}
     mismatches = []
     for injection, assessment in zip(drill.injections, assessments, strict=True):
         if power is None or assessment.obstacle or not assessment.needs_watchdog:
@@ -148,79 +123,46 @@ def _in_ranges(text: str, ranges: Iterable[IPv4Network | IPv6Network]) -> bool:
     return any(address in network for network in ranges)
 
 
-def _addresses(node: Object) -> set[str]:
-    return {fields.text(entry, "address") for entry in fields.items(node, "status", "addresses")}
-
-
-def find_local_node(nodes: Mapping[str, Node], pods: Iterable[Object], pod: str) -> str:
+def find_local_node(nodes: Mapping[str, Node], pods: Iterable[PodView], pod: str) -> str:
     """Return the node that drkit runs on, directly or in the pod ``pod``, or an empty string."""
-    pod_nodes = (
-        fields.text(candidate, "spec", "nodeName") for candidate in pods if pod and fields.name(candidate) == pod
-    )
+    pod_nodes = (candidate.node for candidate in pods if pod and candidate.name == pod)
     return next((name for name, node in nodes.items() if isinstance(node, LocalNode)), "") or next(pod_nodes, "")
 
 
-def unfinished_restores(objects: Objects) -> tuple[str, ...]:
+def unfinished_restores(cluster: ClusterView) -> tuple[str, ...]:
     """Describe a running or interrupted restore, detected by the workloads that it suspended."""
-    suspended = [
-        f"{kind} {fields.qualified_name(workload)}"
-        for kind in (POOLER, DEPLOYMENT, STATEFUL_SET, DAEMON_SET)
-        for workload in objects.get(kind, ())
-        if SUSPENDED_ANNOTATION in fields.mapping(workload, "metadata", "annotations")
-    ]
+    owners = (*cluster.poolers, *cluster.workloads)
+    suspended = [owner.subject for owner in owners if SUSPENDED_ANNOTATION in owner.annotations]
     names = ", ".join(first_lines(suspended, _MAX_LISTED))
     return (f"suspended until the remaining data is restored: {names}",) if suspended else ()
 
 
-def etcd_members(nodes: Iterable[Object]) -> tuple[EtcdMemberHealth, ...]:
-    """Return the etcd members, identified by the node label that k3s sets."""
-    return tuple(
-        EtcdMemberHealth(fields.name(node), healthy=fields.has_condition(node, "Ready") and is_etcd_voter(node))
-        for node in nodes
-        if _ETCD_LABEL in fields.mapping(node, "metadata", "labels")
-    )
-
-
-def asynchronous_clusters(clusters: Iterable[Object], pods: Iterable[Object]) -> dict[str, str]:
+def asynchronous_clusters(cluster: ClusterView) -> dict[Ref, str]:
     """Return the primary's node for each CloudNativePG cluster with asynchronous replicas."""
-    nodes = {(fields.namespace(pod), fields.name(pod)): fields.text(pod, "spec", "nodeName") for pod in pods}
+    nodes = {pod.ref: pod.node for pod in cluster.pods}
     return {
-        fields.qualified_name(cluster): node
-        for cluster in clusters
-        if fields.integer(cluster, "spec", "instances") > 1 and not synchronous_mode(cluster)
-        if (node := nodes.get((fields.namespace(cluster), fields.text(cluster, "status", "currentPrimary"))))
+        database.ref: node
+        for database in cluster.postgres
+        if database.has_asynchronous_replicas and (node := nodes.get(Ref(database.namespace, database.current_primary)))
     }
 
 
-def _node_name(host: str, nodes: Iterable[Object]) -> str:
+def _node_name(host: str, nodes: Iterable[NodeView]) -> str:
     """Return the name of the node with this address, or ``host`` if there is none."""
-    return next((fields.name(node) for node in nodes if host in _addresses(node)), host)
+    return next((node.name for node in nodes if host in node.all_addresses), host)
 
 
-def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[Object]) -> frozenset[str]:
+def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[NodeView]) -> frozenset[str]:
     """Return the drill's targets, including the watchdog's configured name if it is one of them."""
     targets = {injection.target for injection in drill.injections}
     return frozenset(targets | {watchdog} if watchdog and _node_name(watchdog, nodes) in targets else targets)
 
 
-def parse_budget(resource: Object, pods: Iterable[Object]) -> BudgetStatus:
-    """Return a PodDisruptionBudget with the number of its evictable pods on each node.
-
-    In ``policy/v1``, an empty selector matches all pods of the namespace and a missing one matches none.
-    """
-    namespace, spec = fields.namespace(resource), fields.mapping(resource, "spec")
-    selector = spec.get("selector")
-    pods_by_node: dict[str, int] = {}
-    for pod in pods if isinstance(selector, dict) else ():
-        node = fields.text(pod, "spec", "nodeName")
-        selected = fields.namespace(pod) == namespace and fields.selector_matches(
-            fields.mapping(spec, "selector"), fields.labels(pod)
-        )
-        terminating = fields.text(pod, "metadata", "deletionTimestamp")
-        if selected and node and not terminating and is_evictable(pod, node):
-            pods_by_node[node] = pods_by_node.get(node, 0) + 1
-    name = f"{namespace}/{fields.name(resource)}"
-    return BudgetStatus(name, fields.integer(resource, "status", "disruptionsAllowed"), pods_by_node)
+def budget_status(budget: BudgetView, pods: Iterable[PodView]) -> BudgetStatus:
+    """Return a PodDisruptionBudget with the number of its evictable pods on each node."""
+    evictable = (pod for pod in pods if pod.node and pod.is_evictable and not pod.terminating)
+    pods_by_node = Counter(pod.node for pod in evictable if budget.covers(pod.namespace, pod.labels))
+    return BudgetStatus(budget.ref, budget.disruptions_allowed, pods_by_node)
 
 
 def _read_backup_age(
@@ -279,14 +221,14 @@ def _current_sources(points: Iterable[Point], kind: str) -> set[str]:
     return set()
 
 
-def replication_problems(kube: KubeClient, clusters: Iterable[PostgresInfo]) -> Iterator[HealthProblem]:
+def replication_problems(kube: KubeClient, snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Yield a problem for each cluster with lagging replicas, skipping clusters that cannot be queried.
 
     CloudNativePG reports a replica as ready even if it has stopped replicating. A failover to it would lose every write
     since then.
     """
-    for cluster in clusters:
-        replicas = [name for name in cluster.instances if name != cluster.primary]
+    for cluster in snapshot.databases:
+        replicas = [name for name in snapshot.instances(cluster) if name != cluster.primary]
         if not cluster.primary or not replicas:
             continue
         try:
@@ -297,7 +239,7 @@ def replication_problems(kube: KubeClient, clusters: Iterable[PostgresInfo]) -> 
             message = (
                 f"has replicas that lag behind {cluster.primary}: {', '.join(lagging)}; a failover would lose data"
             )
-            yield HealthProblem(subject_name(CLUSTER, cluster.namespace, cluster.name), message)
+            yield health_problem(health_subject(cluster), message)
 
 
 def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[str]:

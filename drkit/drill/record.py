@@ -1,68 +1,64 @@
 """The record of a drill: an append-only JSON Lines file, and the only input to the verdict.
 
 Every line has ``entry``, its kind, and ``at``, the seconds since the start of the record on the system-wide monotonic
-clock. Several processes append to one record. Each line is a single ``write`` with ``O_APPEND``, so lines never
-interleave, but they are not strictly ordered by ``at``.
+clock. Several processes append to one record. Its lines are not strictly ordered by ``at``.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import KW_ONLY, MISSING, asdict, dataclass, field, fields, replace
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field
 
 from drkit.common.redaction import mask_document
+from drkit.common.state_files import Journal
+from drkit.common.values import PreciseTimestamp
+from drkit.drill.resolved_scenario import Drill, RequestPath
 
-FORMAT = 2
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
 SKIPPED, SESSION_BUSY = "skipped", "session busy"
 TUNNEL = "tunnel"
 """The error of a request that failed because its tunnel was down."""
-MAX_LINE_BYTES = 4 * 1024 * 1024
-"""The longest entries are the row ranges of a write ledger."""
+_OMIT_IF_UNSET = Field(exclude_if=lambda value: value is None or value is False or value == "")
+"""Requests are most of a record, and most of them need none of their optional fields."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class RecordEntry:
-    """Base class of all entries."""
+    """Base class of all entries. They are dataclasses with slots, because a record has tens of thousands."""
 
-    kind: ClassVar[str]
     at: float
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class BeginEntry(RecordEntry):
     """The first entry.
 
     Attributes:
         run: the drill's id, such as ``20261122T024500Z-worker-down``.
-        started: RFC 3339 in UTC with milliseconds. Relates ``at`` to the cluster's timestamps.
-        drill: ``Drill.as_json()``.
+        started: relates ``at`` to the cluster's timestamps.
         version: the drkit version.
         stand_ins: simulated components. Their timing says nothing about the real ones.
-        predicted: the outage predicted from the cluster's settings, by probe name.
-        paths: ``RequestPath.as_json()``, by probe name.
+        paths: by probe name.
     """
 
-    kind: ClassVar[str] = "begin"
+    entry: Literal["begin"] = field(default="begin", kw_only=True)
     run: str
-    started: str
-    drill: Mapping[str, Any]
+    started: PreciseTimestamp
+    drill: Drill
     version: str
     cluster: str
     _: KW_ONLY
     lab: bool = False
     stand_ins: tuple[str, ...] = ()
-    predicted: Mapping[str, Any] = field(default_factory=dict)
-    format: int = FORMAT
-    paths: Mapping[str, Any] = field(default_factory=dict)
+    paths: Mapping[str, RequestPath] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class ProbeResult(RecordEntry):
     """The result of one probe request. ``at`` is when it completed.
 
@@ -78,21 +74,21 @@ class ProbeResult(RecordEntry):
         timeline: that server's timeline, which every promotion increments.
     """
 
-    kind: ClassVar[str] = "request"
+    entry: Literal["request"] = field(default="request", kw_only=True)
     probe: str
     number: int
     due: float
     sent: float
     outcome: str
     _: KW_ONLY
-    session: bool = False
-    message: str = ""
-    row: int | None = None
-    server: str = ""
-    timeline: int | None = None
+    session: Annotated[bool, _OMIT_IF_UNSET] = False
+    message: Annotated[str, _OMIT_IF_UNSET] = ""
+    row: Annotated[int | None, _OMIT_IF_UNSET] = None
+    server: Annotated[str, _OMIT_IF_UNSET] = ""
+    timeline: Annotated[int | None, _OMIT_IF_UNSET] = None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class SkippedRequest(RecordEntry):
     """A request that was not sent because its session was still waiting for a response.
 
@@ -104,7 +100,7 @@ class SkippedRequest(RecordEntry):
         blocked_by: the number of the request that blocked the session.
     """
 
-    kind: ClassVar[str] = SKIPPED
+    entry: Literal["skipped"] = field(default="skipped", kw_only=True)
     session: ClassVar[bool] = True
     outcome: ClassVar[str] = SKIPPED
     message: ClassVar[str] = SESSION_BUSY
@@ -114,7 +110,7 @@ class SkippedRequest(RecordEntry):
     blocked_by: int
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class FaultPhase(RecordEntry):
     """A step in the life cycle of a fault.
 
@@ -125,7 +121,7 @@ class FaultPhase(RecordEntry):
         message: the observation or error.
     """
 
-    kind: ClassVar[str] = "phase"
+    entry: Literal["phase"] = field(default="phase", kw_only=True)
     injection: int
     phase: str
     message: str = ""
@@ -138,7 +134,7 @@ NOTHING_TO_REVERT = "nothing was left"
 """The message of a revert that found no active fault. The judge compares against it."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class ClusterEvent(RecordEntry):
     """A change in the cluster or its load balancer. ``at`` is when it was observed.
 
@@ -146,14 +142,14 @@ class ClusterEvent(RecordEntry):
         type: one of the event types below.
         subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
         details: such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
-        timestamp: the cluster's own RFC 3339 timestamp, if any.
+        timestamp: the cluster's own time for the change, if any.
     """
 
-    kind: ClassVar[str] = "event"
+    entry: Literal["event"] = field(default="event", kw_only=True)
     type: str
     subject: str
     details: Mapping[str, str] = field(default_factory=dict)
-    timestamp: str = ""
+    timestamp: PreciseTimestamp | None = None
 
 
 NODE_READY, NODE_NOT_READY, NODE_TAINTED = "node-ready", "node-not-ready", "node-tainted"
@@ -175,29 +171,27 @@ API_LOST, API_RESTORED = "api-lost", "api-restored"
 """The watcher lost or regained the API. Changes in between are observed late."""
 BACKUP_ENDED = "backup-ended"
 """The concurrent backup finished. ``details`` has its exit ``status`` and, in ``message``, the point's id."""
-PATCHES_CHECKED = "patches-checked"
-"""The final patch check. ``details`` has the number applied ``before`` and those that were ``lost``."""
 WATCH_ERROR = "watch-error"
 """A watch failed, so events may be missing."""
 WITHIN = "within"
 """A key in ``details`` of a delayed event: it happened at most this many seconds before ``at``."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class SteadyStateCheck(RecordEntry):
     """Whether the steady state held ``before`` the faults or ``after`` their revert."""
 
-    kind: ClassVar[str] = "steady"
+    entry: Literal["steady"] = field(default="steady", kw_only=True)
     when: str
     _: KW_ONLY
-    holds: bool
+    healthy: bool
     message: str = ""
 
 
 BEFORE, AFTER = "before", "after"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class InstanceRows(RecordEntry):
     """The rows of a write probe found on one PostgreSQL instance after recovery.
 
@@ -209,16 +203,33 @@ class InstanceRows(RecordEntry):
         message: the error if the query failed. ``ranges`` is then meaningless.
     """
 
-    kind: ClassVar[str] = "rows"
+    entry: Literal["rows"] = field(default="rows", kw_only=True)
     probe: str
     instance: str
     role: str
     ranges: tuple[tuple[int, int], ...] = ()
-    duplicates: Mapping[str, int] = field(default_factory=dict)
+    duplicates: Mapping[int, int] = field(default_factory=dict)
     message: str = ""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
+class PatchSurvival(RecordEntry):
+    """The state of the declared patches at the end of a drill.
+
+    Attributes:
+        before: how many were applied before the drill.
+        lost: the patches and fields that are no longer applied.
+        error: why the check failed, if it did.
+    """
+
+    entry: Literal["patches"] = field(default="patches", kw_only=True)
+    declared: int
+    before: int
+    lost: str = ""
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class ProberUsage(RecordEntry):
     """The prober's cumulative resource usage.
 
@@ -227,44 +238,47 @@ class ProberUsage(RecordEntry):
         suspended_seconds: seconds of system suspend, which that clock does not count.
     """
 
-    kind: ClassVar[str] = "usage"
+    entry: Literal["usage"] = field(default="usage", kw_only=True)
     cpu_seconds: float
     wall_seconds: float
     suspended_seconds: float = 0.0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class EndEntry(RecordEntry):
     """The last entry. ``outcome`` is ``done``, ``interrupted`` or ``failed``, and ``message`` is the error."""
 
-    kind: ClassVar[str] = "end"
+    entry: Literal["end"] = field(default="end", kw_only=True)
     outcome: str
     message: str = ""
 
 
 DONE, INTERRUPTED, BROKEN = "done", "interrupted", "failed"
 
-ENTRY_TYPES: dict[str, type[RecordEntry]] = {
-    entry_type.kind: entry_type
-    for entry_type in (
-        BeginEntry,
-        ProbeResult,
-        SkippedRequest,
-        FaultPhase,
-        ClusterEvent,
-        SteadyStateCheck,
-        InstanceRows,
-        ProberUsage,
-        EndEntry,
-    )
-}
-_REQUIRED_FIELDS = {
-    kind: frozenset(
-        spec.name for spec in fields(entry_type) if spec.default is MISSING and spec.default_factory is MISSING
-    )
-    for kind, entry_type in ENTRY_TYPES.items()
-}
-"""The fields that are written even when they are empty."""
+_AnyEntry = Annotated[
+    BeginEntry
+    | ProbeResult
+    | SkippedRequest
+    | FaultPhase
+    | ClusterEvent
+    | SteadyStateCheck
+    | InstanceRows
+    | PatchSurvival
+    | ProberUsage
+    | EndEntry,
+    Field(discriminator="entry"),
+]
+_FORMAT_FIELDS = frozenset({"entry", "outcome", "started", "timestamp"})
+"""Their values are never masked: the record must stay readable if a secret is a word such as ``event``."""
+
+
+def record_journal(path: Path) -> Journal[RecordEntry]:
+    """Return the record in a file."""
+    return Journal(path, _AnyEntry, redact=_mask_entry)
+
+
+def _mask_entry(document: dict[str, Any]) -> dict[str, Any]:
+    return {key: value if key in _FORMAT_FIELDS else mask_document(value) for key, value in document.items()}
 
 
 class Recorder:
@@ -277,52 +291,18 @@ class Recorder:
 
     def __init__(self, path: Path, start: float) -> None:
         self.path, self.start = path, start
-        self._handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._journal = record_journal(path)
+        self.write()  # the first write builds the serializer, which would delay a request
 
     def at(self) -> float:
         """Return the seconds since the start of the record, rounded to microseconds."""
         return round(time.monotonic() - self.start, 6)
 
-    def write(self, entry: RecordEntry, *, durably: bool = False) -> None:
-        """Append an entry, followed by an fsync if ``durably`` is set."""
-        os.write(self._handle, to_line(entry))
-        if durably:
-            os.fsync(self._handle)
-
-    def close(self) -> None:
-        os.close(self._handle)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def write(self, *entries: RecordEntry, durably: bool = False) -> None:
+        """Append entries, followed by an fsync if ``durably`` is set."""
+        self._journal.extend(entries, sync=durably)
 
 
-def to_line(entry: RecordEntry) -> bytes:
-    """Serialize an entry, omitting empty optional fields and masking secrets."""
-    data = asdict(entry)
-    required = _REQUIRED_FIELDS[entry.kind]
-    written = {key: value for key, value in data.items() if value or key in required or (key == "row" and value == 0)}
-    return json.dumps({"entry": entry.kind, **mask_document(written)}, separators=(",", ":")).encode() + b"\n"
-
-
-def from_line(line: bytes) -> RecordEntry | None:
-    """Parse a line. Return None if it is truncated or of an unknown kind."""
-    try:
-        data = json.loads(line)
-        entry = ENTRY_TYPES[data.pop("entry")](**data)
-        if isinstance(entry, InstanceRows):
-            return replace(entry, ranges=tuple((first, last) for first, last in entry.ranges))
-        return replace(entry, stand_ins=tuple(entry.stand_ins)) if isinstance(entry, BeginEntry) else entry
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        return None
-
-
-def read_record(path: Path) -> Iterator[RecordEntry]:
-    """Yield the entries of a record in file order."""
-    with path.open("rb") as file:
-        while line := file.readline(MAX_LINE_BYTES):
-            entry = from_line(line)
-            if entry is not None:
-                yield entry
+def read_record(path: Path) -> list[RecordEntry]:
+    """Return the entries of a record in file order; see ``Journal.read``."""
+    return list(record_journal(path).read())

@@ -1,4 +1,4 @@
-"""The safety rules that refuse a drill, as pure functions. Each refusal has a name for ``--force``.
+"""The safety rules that refuse a drill, as pure functions. A refusal's code is its name for ``--force``.
 
 Four refusals cannot be overridden: the scenario is not allowed on this cluster, a fault is impossible, another drkit
 process is working on the cluster, or the probes have no route. Allowing a scenario takes a configuration change, so
@@ -13,11 +13,13 @@ from datetime import datetime
 from itertools import accumulate
 
 from drkit.cluster.lease import LeaseHolder
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.clock import format_timestamp
 from drkit.common.config.time_formats import DailyWindow
 from drkit.common.errors import UsageError
+from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_duration
-from drkit.drill.cluster_health import HealthProblem
+from drkit.common.values import Ref
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.resolved_scenario import (
     DNS,
@@ -47,24 +49,13 @@ _BOOT_SECONDS = 60.0
 _MAX_LISTED = 5
 
 
-@dataclass(frozen=True)
-class Refusal:
-    """A reason not to run a drill, or a warning about it. ``name`` is the argument for ``--force``."""
-
-    name: str
-    message: str
-    _: KW_ONLY
-    forceable: bool = True
-    is_warning: bool = False
-
-
-def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Refusal, ...]:
+def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Finding, ...]:
     """Return all reasons to refuse a drill, with warnings last."""
     return (
         *_check_allowed(drill, facts),
         *_check_possible(drill, facts),
         *(
-            Refusal(OTHER_MACHINE, f"the server may belong to another cluster: {server}")
+            Finding(code=OTHER_MACHINE, message=f"the server may belong to another cluster: {server}")
             for server in facts.mismatched_servers
         ),
         *_check_exclusive(facts),
@@ -80,18 +71,14 @@ def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Refusal, ...]:
     )
 
 
-def blocking_refusals(refusals: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
+def blocking_refusals(refusals: Iterable[Finding], forced: Collection[str]) -> tuple[Finding, ...]:
     """Return the refusals that still block the drill after ``--force``."""
-    return tuple(
-        refusal for refusal in refusals if not refusal.is_warning and not (refusal.forceable and refusal.name in forced)
-    )
+    return tuple(refusal for refusal in refusals if refusal.is_failure and not is_forced(refusal.code, forced))
 
 
-def overridden_refusals(refusals: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
-    """Return the refusals that ``--force`` overrides."""
-    return tuple(
-        refusal for refusal in refusals if not refusal.is_warning and refusal.forceable and refusal.name in forced
-    )
+def is_forced(code: str, forced: Collection[str]) -> bool:
+    """Return whether the arguments of ``--force`` override a refusal."""
+    return code in FORCEABLE and (code in forced or ALL in forced)
 
 
 def check_forceable(forced: Iterable[str]) -> None:
@@ -104,107 +91,112 @@ def check_forceable(forced: Iterable[str]) -> None:
             raise UsageError(f"--force {name}: {name} {problem}", f"expected {ALL} or one of {', '.join(FORCEABLE)}")
 
 
-def _check_allowed(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_allowed(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     if facts.lab:
         return
     if drill.lab_only:
         message = f"this cluster is not a lab, and {drill.scenario} is for labs only (lab_only in its file)"
-        yield Refusal(NOT_ALLOWED, message, forceable=False)
+        yield Finding(code=NOT_ALLOWED, message=message)
     elif drill.scenario not in facts.allowed:
         message = f"this cluster is not a lab, and {drill.scenario} is not in drills.allow of drkit.yaml"
-        yield Refusal(NOT_ALLOWED, message, forceable=False)
+        yield Finding(code=NOT_ALLOWED, message=message)
 
 
-def _check_possible(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_possible(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     for injection, assessment in _faults(drill, facts):
         if assessment.obstacle:
             message = f"{injection.fault} of {injection.target}: {assessment.obstacle}"
-            yield Refusal(IMPOSSIBLE, message, forceable=False)
+            yield Finding(code=IMPOSSIBLE, message=message)
         elif facts.local_node in assessment.affected_nodes and (assessment.powers_off or assessment.disrupts_ssh):
             # drkit would measure its own outage, and a local watchdog would go down too.
             message = f"{injection.fault} of {injection.target}: drkit itself runs there"
-            yield Refusal(IMPOSSIBLE, message, forceable=False)
+            yield Finding(code=IMPOSSIBLE, message=message)
 
 
-def _check_exclusive(facts: Preconditions) -> Iterator[Refusal]:
+def _check_exclusive(facts: Preconditions) -> Iterator[Finding]:
     if facts.lease_holder is not None:
         # A single read cannot detect a dead holder. A real run waits for the lease to expire.
         message = (
             f"another drkit process is working on this cluster: {facts.lease_holder}; a run takes over if it has died"
         )
-        yield Refusal(BUSY, message, forceable=False)
+        yield Finding(code=BUSY, message=message)
     for restore in facts.restores:
         # The restore may target another cluster. A user who knows that can pass --force.
-        yield Refusal(RESTORING, f"a restore is in progress: {restore}")
+        yield Finding(code=RESTORING, message=f"a restore is in progress: {restore}")
 
 
-def _check_health(facts: Preconditions) -> Iterator[Refusal]:
+def _check_health(facts: Preconditions) -> Iterator[Finding]:
     if facts.problems:
-        lines = first_lines([str(problem) for problem in facts.problems], _MAX_LISTED)
-        yield Refusal(UNHEALTHY, f"the cluster is not healthy: {'; '.join(lines)}")
+        lines = first_lines([problem.message for problem in facts.problems], _MAX_LISTED)
+        yield Finding(code=UNHEALTHY, message=f"the cluster is not healthy: {'; '.join(lines)}")
 
 
-def _check_quorum(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_quorum(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     members = facts.members
     if len(members) < 2:  # noqa: PLR2004 - a single member has no quorum to lose
         return
     needed = len(members) // 2 + 1
     for concurrent in _concurrent_faults(drill, facts):
         affected = _affected_nodes(concurrent, ignored=_ETCD_SAFE_FAULTS)
-        remaining = [member.name for member in members if member.healthy and member.name not in affected]
+        remaining = [node for node in members if node.ready and node.is_etcd_voter and node.name not in affected]
         lost = sorted(affected & {member.name for member in members})
         if lost and len(remaining) < needed:
-            yield Refusal(
-                QUORUM,
-                f"etcd would lose its quorum: without {', '.join(lost)} there are {len(remaining)}"
+            yield Finding(
+                code=QUORUM,
+                message=f"etcd would lose its quorum: without {', '.join(lost)} there are {len(remaining)}"
                 f" healthy members left of {len(members)}, and {needed} are needed",
             )
             return
 
 
-def _check_single_node(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_single_node(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     """Refuse concurrent faults on several nodes. Pod deletions do not count."""
     for concurrent in _concurrent_faults(drill, facts):
         affected = sorted(_affected_nodes(concurrent, ignored={DELETE_POD}))
         if len(affected) > 1:
-            yield Refusal(SEVERAL_NODES, f"several nodes would be affected at the same time: {', '.join(affected)}")
+            yield Finding(
+                code=SEVERAL_NODES, message=f"several nodes would be affected at the same time: {', '.join(affected)}"
+            )
             return
 
 
-def _check_backup_age(facts: Preconditions) -> Iterator[Refusal]:
+def _check_backup_age(facts: Preconditions) -> Iterator[Finding]:
     backup = facts.backup
     if backup.limit is None:
         return
     if backup.error or backup.created is None:
-        yield Refusal(BACKUP_AGE, f"no verified backup: {backup.error or 'there is no recovery point'}")
+        yield Finding(code=BACKUP_AGE, message=f"no verified backup: {backup.error or 'there is no recovery point'}")
     elif (age := (facts.now - backup.created).total_seconds()) > backup.limit:
-        yield Refusal(
-            BACKUP_AGE,
-            f"the newest verified recovery point that a restore would need, of {format_timestamp(backup.created)}, is"
+        yield Finding(
+            code=BACKUP_AGE,
+            message=f"the newest verified recovery point that a restore would need,"
+            f" of {format_timestamp(backup.created)}, is"
             f" {format_duration(age)} old: more than {format_duration(backup.limit)} (drills.backup_limit)",
         )
 
 
-def _check_hours(facts: Preconditions) -> Iterator[Refusal]:
+def _check_hours(facts: Preconditions) -> Iterator[Finding]:
     if facts.hours is not None and not facts.hours.contains(facts.now):
-        yield Refusal(
-            HOURS, f"it is {format_timestamp(facts.now)}, and drills may begin at {facts.hours} (drills.hours)"
+        yield Finding(
+            code=HOURS,
+            message=f"it is {format_timestamp(facts.now)}, and drills may begin at {facts.hours} (drills.hours)",
         )
 
 
-def _check_watchdog(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_watchdog(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     for injection, assessment in _faults(drill, facts):
         if not (assessment.needs_watchdog or assessment.powers_off):
             continue
         label = f"{injection.fault} of {injection.target}"
         if not facts.watchdog:
-            yield Refusal(
-                NO_WATCHDOG, f"{label}: no watchdog would revert it if drkit were killed: drills.watchdog is not set"
+            yield Finding(
+                code=NO_WATCHDOG,
+                message=f"{label}: no watchdog would revert it if drkit were killed: drills.watchdog is not set",
             )
             return
 
 
-def _check_probe_routes(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_probe_routes(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     """Require a working tunnel through an unaffected node for internal probes."""
     tunneled = [
         probe.name
@@ -219,37 +211,38 @@ def _check_probe_routes(drill: Drill, facts: Preconditions) -> Iterator[Refusal]
     }
     if tunneled and disrupted and disrupted >= set(facts.nodes):
         message = f"every node would be disrupted: none is left to tunnel {', '.join(tunneled)} through"
-        yield Refusal(PROBE_ROUTE, message, forceable=False)
-    yield from (Refusal(PROBE_ROUTE, problem, forceable=False) for problem in facts.unreachable)
+        yield Finding(code=PROBE_ROUTE, message=message)
+    yield from (Finding(code=PROBE_ROUTE, message=problem) for problem in facts.unreachable)
 
 
-def _check_budgets(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_budgets(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     for injection, assessment in _faults(drill, facts):
         if injection.fault != DRAIN:
             continue
         for budget in facts.budgets:
             on_node = sum(budget.pods.get(node, 0) for node in assessment.affected_nodes)
             if on_node > budget.allowed:
-                yield Refusal(
-                    BUDGET,
-                    f"drain of {injection.target}: the budget {budget.name} allows {budget.allowed} disruptions"
+                yield Finding(
+                    code=BUDGET,
+                    message=f"drain of {injection.target}: the budget {budget.name} allows {budget.allowed} disruptions"
                     f" and covers {on_node} pods on the node: evictions will be delayed or blocked",
-                    is_warning=True,
+                    severity=Severity.WARNING,
                 )
 
 
-def _check_replication(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
+def _check_replication(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
     """Warn that a failover with asynchronous replication is expected to lose writes."""
-    if PROMOTED not in drill.expect or NOTHING_LOST not in drill.hold:
+    if PROMOTED not in drill.expect or NOTHING_LOST not in drill.invariants:
         return
     affected = {node for assessment in facts.assessments for node in assessment.affected_nodes}
     for name, primary in facts.asynchronous.items():
         if primary in affected:
-            yield Refusal(
-                ASYNCHRONOUS,
-                f"{name} acknowledges commits before a replica has them: the last ones may be lost with its primary,"
+            yield Finding(
+                code=ASYNCHRONOUS,
+                message=f"{name} acknowledges commits before a replica has them:"
+                " the last ones may be lost with its primary,"
                 " and the verdict is then data lost (drkit audit: postgres-asynchronous)",
-                is_warning=True,
+                severity=Severity.WARNING,
             )
 
 
@@ -277,23 +270,14 @@ def _concurrent_faults(drill: Drill, facts: Preconditions) -> list[list[tuple[In
 
 
 def _impact_seconds(injection: Injection, assessment: FaultAssessment) -> float:
-    return injection.lasts + (_BOOT_SECONDS if assessment.powers_off else 0.0)
-
-
-@dataclass(frozen=True)
-class EtcdMemberHealth:
-    """The health of one etcd member."""
-
-    name: str
-    _: KW_ONLY
-    healthy: bool
+    return injection.duration + (_BOOT_SECONDS if assessment.powers_off else 0.0)
 
 
 @dataclass(frozen=True)
 class BudgetStatus:
     """A PodDisruptionBudget: the disruptions it currently allows, and its pod count per node."""
 
-    name: str
+    name: Ref
     allowed: int
     pods: Mapping[str, int] = field(default_factory=dict)
 
@@ -338,8 +322,8 @@ class Preconditions:
     lab: bool = False
     allowed: tuple[str, ...] = ()
     assessments: tuple[FaultAssessment, ...] = ()
-    problems: tuple[HealthProblem, ...] = ()
-    members: tuple[EtcdMemberHealth, ...] = ()
+    problems: tuple[Finding, ...] = ()
+    members: tuple[NodeView, ...] = ()
     lease_holder: LeaseHolder | None = None
     hours: DailyWindow | None = None
     watchdog: str = ""
@@ -350,4 +334,4 @@ class Preconditions:
     unreachable: tuple[str, ...] = ()
     local_node: str = ""
     mismatched_servers: tuple[str, ...] = ()
-    asynchronous: Mapping[str, str] = field(default_factory=dict)
+    asynchronous: Mapping[Ref, str] = field(default_factory=dict)

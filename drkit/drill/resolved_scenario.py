@@ -6,15 +6,13 @@ These values are written to the record, so they must not contain secrets.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Any, Final
 
-from pydantic import TypeAdapter, ValidationError
-
-from drkit.cluster.kube import fields
+from drkit.common.values import Ref, Value
 
 HTTP, TCP, DNS = "http", "tcp", "dns"
 SQL_READ, SQL_WRITE = "sql-read", "sql-write"
+SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 KUBE_API, CONTROL = "kube-api", "control"
 VIA_AFFECTED = "affected"
 """The ``via`` option of probes that tunnel through an affected node."""
@@ -22,19 +20,16 @@ PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 """The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""
 
 PROMOTED, RESCHEDULED = "promoted", "rescheduled"
-EXPECTATIONS = (PROMOTED, RESCHEDULED)
 NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT = "no acknowledged write lost", "one primary", "patches kept"
-INVARIANTS = (NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT)
 
 
 BACKUP = "backup"
 """The only job that can run during the fault phase."""
 
-API_SERVICE: Final = "default/kubernetes"
+API_SERVICE: Final = Ref("default", "kubernetes")
 
 
-@dataclass(frozen=True)
-class Probe:
+class Probe(Value):
     """An endpoint that is requested at a fixed rate.
 
     Attributes:
@@ -54,36 +49,43 @@ class Probe:
     every: float
     timeout: float
     window: float | None
-    _: KW_ONLY
     session: bool = False
-    options: Mapping[str, str] = field(default_factory=dict)
+    options: Mapping[str, str] = {}
+
+    @property
+    def cluster(self) -> Ref:
+        """The PostgreSQL cluster of an SQL probe."""
+        return Ref.parse(self.options.get("cluster", ""))
+
+    @property
+    def service(self) -> Ref:
+        """The Service of an SQL or DNS probe."""
+        return Ref.parse(self.options.get("service", ""))
 
 
-CONTROL_PROBE = Probe("control", CONTROL, "this machine", every=0.2, timeout=1.0, window=None)
+CONTROL_PROBE = Probe(name="control", kind=CONTROL, where="this machine", every=0.2, timeout=1.0, window=None)
 """Probes a local socket, to detect failures that are caused by this machine."""
 
 
-@dataclass(frozen=True)
-class Injection:
+class Injection(Value):
     """A fault with its target and timing.
 
     Attributes:
         fault: the kind, such as ``power-off``.
         target: a node's name, or ``namespace/pod``.
         after: seconds since the previous injection, or since the steady state for the first.
-        lasts: seconds until the revert.
+        duration: seconds until the revert.
         options: depend on the kind; see ``drkit.drill.scenario_model``.
     """
 
     fault: str
     target: str
     after: float
-    lasts: float
-    options: Mapping[str, Any] = field(default_factory=dict)
+    duration: float
+    options: Mapping[str, Any] = {}
 
 
-@dataclass(frozen=True)
-class Drill:
+class Drill(Value):
     """A scenario resolved for one cluster, as stored in the first entry of a record.
 
     Attributes:
@@ -91,8 +93,8 @@ class Drill:
         steady_seconds: how long every probe must succeed before the first fault.
         needed: the number of consecutive successes that end an outage.
         settle_seconds: how long the cluster may take to recover after the last revert.
-        expect: a subset of ``EXPECTATIONS``.
-        hold: a subset of ``INVARIANTS``.
+        expect: the events that must occur, such as ``PROMOTED``.
+        invariants: what must be true at the end, such as ``NOTHING_LOST``.
         during: the job to run during the fault phase: ``backup`` or empty.
     """
 
@@ -104,16 +106,9 @@ class Drill:
     needed: int
     settle_seconds: float
     expect: tuple[str, ...] = ()
-    hold: tuple[str, ...] = ()
+    invariants: tuple[str, ...] = ()
     during: str = ""
-    _: KW_ONLY
     lab_only: bool = False
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-
-_DRILL = TypeAdapter(Drill)
 
 
 def series_name(probe: str, *, session: bool) -> str:
@@ -121,23 +116,8 @@ def series_name(probe: str, *, session: bool) -> str:
     return f"{probe} (session)" if session else probe
 
 
-def drill_from_json(data: Mapping[str, Any]) -> Drill:
-    """Parse the result of ``Drill.as_json``.
-
-    Raises:
-        ValueError: the data does not describe a drill.
-    """
-    try:
-        return _DRILL.validate_python(data)
-    except ValidationError as error:
-        raise ValueError(f"invalid drill: {error}") from error
-
-
-@dataclass(frozen=True, kw_only=True)
-class RequestPath:
+class RequestPath(Value):
     """The components that a probe's requests pass through. Only these can explain its outages.
-
-    All names are ``namespace/name``.
 
     Attributes:
         ports: the load balancer's ports that the requests arrive at.
@@ -149,40 +129,13 @@ class RequestPath:
     """
 
     ports: tuple[str, ...] = ()
-    services: tuple[str, ...] = ()
-    workloads: tuple[str, ...] = ()
-    lost: tuple[str, ...] = ()
-    databases: tuple[str, ...] = ()
+    services: tuple[Ref, ...] = ()
+    workloads: tuple[Ref, ...] = ()
+    lost: tuple[Ref, ...] = ()
+    databases: tuple[Ref, ...] = ()
     pooled: bool = False
 
-    def as_json(self) -> dict[str, Any]:
-        """Return the form that ``BeginEntry.paths`` holds."""
-        return {key: list(value) if isinstance(value, tuple) else value for key, value in asdict(self).items()}
 
-
-def recorded_path(recorded: Any, probe: Probe) -> RequestPath:
-    """Return a probe's path from ``BeginEntry.paths``, or derive it from the options if none was recorded."""
-    data = fields.mapping(recorded, probe.name)
-    if not data:
-        service = API_SERVICE if probe.kind == KUBE_API else fields.text(probe.options, "service")
-        return RequestPath(services=(service,), databases=(fields.text(probe.options, "cluster"),))
-
-    def names(key: str) -> tuple[str, ...]:
-        return tuple(map(str, fields.items(data, key)))
-
-    return RequestPath(
-        ports=names("ports"),
-        services=names("services"),
-        workloads=names("workloads"),
-        lost=names("lost"),
-        databases=names("databases"),
-        pooled=data.get("pooled") is True,
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
-class DrillPrediction:
-    """Predicted outages and request paths, each by probe name."""
-
-    windows: dict[str, Any] = field(default_factory=dict)
-    paths: dict[str, Any] = field(default_factory=dict)
+def direct_path(probe: Probe) -> RequestPath:
+    """Return the part of a probe's path that its options name, for a drill that could not trace more."""
+    return RequestPath(services=(API_SERVICE if probe.kind == KUBE_API else probe.service,), databases=(probe.cluster,))

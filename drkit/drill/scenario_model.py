@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, Union, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, cast
 from urllib.parse import urlsplit
 
 from pydantic import (
@@ -24,7 +24,6 @@ from pydantic import (
     WithJsonSchema,
     create_model,
     field_validator,
-    model_validator,
 )
 
 from drkit.common.config.sections import Model
@@ -112,39 +111,12 @@ class NoOptions(FaultOptions):
     """This fault has no options."""
 
 
-class SlowNetworkOptions(FaultOptions):
-    """The delay and loss of outgoing packets."""
-
-    delay: Seconds = 0.0
-    """The delay added to each packet."""
-    jitter: Seconds = 0.0
-    """The maximum deviation from the delay."""
-    loss_percent: float = Field(default=0.0, ge=0, le=100)
-    """The percentage of packets to drop."""
-    to: Literal["peers", "all"] = "peers"
-    """Affect only packets to other nodes, or all packets, including SSH."""
-
-    @model_validator(mode="after")
-    def _check_effect(self) -> Self:
-        if not (self.delay or self.loss_percent):
-            raise ValueError("expected a delay, a loss_percent, or both")
-        if self.jitter > self.delay:
-            raise ValueError("expected a jitter that is no longer than the delay")
-        return self
-
-
 class FillDiskOptions(FaultOptions):
     """The file system to fill and the space to leave free."""
 
     path: str = Field(default="/var/lib/rancher", pattern=r"^(/[A-Za-z0-9._-]+)+$")
     """A directory on the file system to fill."""
     leave_bytes: Bytes = 0
-
-
-class PressMemoryOptions(FaultOptions):
-    """The memory to leave for other processes."""
-
-    leave_bytes: Bytes = 128 * 2**20
 
 
 class KillProcessOptions(FaultOptions):
@@ -191,9 +163,7 @@ FAULT_KINDS: dict[str, FaultKind] = {
     "block-client": FaultKind(
         "block traffic between the node and its current API server", NODE, discovered=(EACH_SERVER,)
     ),
-    "slow-network": FaultKind("delay or drop the node's outgoing packets", NODE, SlowNetworkOptions, (PEERS,)),
     "fill-disk": FaultKind("fill a file system on the node", NODE, FillDiskOptions),
-    "press-memory": FaultKind("allocate most of the node's memory", NODE, PressMemoryOptions),
     "kill-process": FaultKind("send a signal to a process on the node", NODE, KillProcessOptions),
     "restart-service": FaultKind("restart a systemd service on the node", NODE, RestartServiceOptions),
     "upgrade-k3s": FaultKind("upgrade k3s on the node, as its installer does", NODE),
@@ -375,7 +345,7 @@ class FaultSpec(ScenarioModel):
     """The target."""
     after: Seconds = 0.0
     """The time since the previous injection, or since the steady state for the first."""
-    lasts: PositiveSeconds = 60.0
+    duration: PositiveSeconds = 60.0
     """The time until the revert. The drill waits this long even if there is nothing to revert."""
     options: FaultOptions = NoOptions()
     """The options of this fault kind."""
@@ -432,7 +402,7 @@ class Scenario(ScenarioModel):
     """Run `drkit backup` during the faults. The backup must succeed."""
     expect: tuple[Literal["promoted", "rescheduled"], ...] = ()
     """The events that must occur."""
-    hold: tuple[Literal["no acknowledged write lost", "one primary", "patches kept"], ...] = ()
+    invariants: tuple[Literal["no acknowledged write lost", "one primary", "patches kept"], ...] = ()
     """The invariants that must hold at the end. Only patches that were applied at the start are checked."""
     needed: int = Field(default=25, ge=1, le=1000)
     """The number of consecutive successes that end an outage (5 seconds at the default rate).
@@ -453,13 +423,17 @@ class Scenario(ScenarioModel):
             raise ValueError(f"expected each name once; {', '.join(duplicates)} appears twice")
         return probes
 
-    @field_validator("hold")
+    @field_validator("invariants")
     @classmethod
-    def _require_write_probe(cls, hold: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    def _require_write_probe(cls, invariants: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         probes = info.data.get("probes")
-        if set(hold) - {PATCHES_KEPT} and probes is not None and SQL_WRITE not in {probe.kind for probe in probes}:
+        if (
+            set(invariants) - {PATCHES_KEPT}
+            and probes is not None
+            and SQL_WRITE not in {probe.kind for probe in probes}
+        ):
             raise ValueError("expected a probe of kind sql-write: this cannot be checked without writes")
-        return hold
+        return invariants
 
 
 TAGS = frozenset({*PROBE_KINDS, *FAULT_KINDS})

@@ -2,32 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import KUBECONFIG, api_port
-from drkit.cluster.kube import client, connect, fields, kubeconfig
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube import client, connect, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_port_open
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.views.workload_views import WorkloadView
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, KubeUnreachable
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
-from drkit.drill import cluster_health
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, Watchdog
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.power_control import PowerControl, PowerControlSpec
+from drkit.providers.provider import TargetHealth
 
 _STAND_IN_MARKER = "stand-in"
 
@@ -46,6 +48,8 @@ class DrillCluster:
     """
 
     name: str
+    config: Config
+    config_file: Path
     kube: HttpApi
     fail_fast_api: HttpApi
     apis: tuple[HttpApi, ...]
@@ -55,6 +59,16 @@ class DrillCluster:
     power: PowerControl | None
     watchdog: Watchdog | None
     in_lab: bool
+
+    @property
+    def own_pod(self) -> str:
+        """The name of the pod that drkit runs in, or an empty string."""
+        return socket.gethostname() if self.config.cluster.kubeconfig == "in-cluster" else ""
+
+    @property
+    def target_health(self) -> Callable[[], Sequence[TargetHealth]] | None:
+        """A function that reads the load balancer's health checks, or None without a provider."""
+        return None if self.power is None else partial(self.power.target_health, self.nodes.keys())
 
     def tunnel_nodes(self, assessments: Sequence[FaultAssessment]) -> tuple[Sequence[Node], Sequence[Node]]:
         """Return the nodes that stay reachable over SSH, preferred ones first, and the affected nodes."""
@@ -71,7 +85,7 @@ class DrillCluster:
         return reachable, [self.nodes[name] for name in affected]
 
 
-def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
+def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -> DrillCluster:
     """Connect to the configured cluster and discover its nodes.
 
     Raises:
@@ -100,6 +114,8 @@ def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
     addresses = [(machine.address, machine.api_port) for machine in machines if machine.is_server]
     return DrillCluster(
         name=cluster.name,
+        config=config,
+        config_file=config_file,
         kube=connected,
         fail_fast_api=fail_fast_api,
         apis=(fail_fast_api, *_other_api_clients(access, addresses)),
@@ -169,13 +185,10 @@ def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | No
     return HostWatchdog(node, [other for other in nodes.values() if other is not node])
 
 
-def find_stand_ins(objects: Mapping[str, Sequence[Object]]) -> tuple[str, ...]:
+def find_stand_ins(workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
     """Return the workloads whose name or labels mark them as simulations of a real component."""
-    kinds = (cluster_health.DEPLOYMENT, cluster_health.STATEFUL_SET, cluster_health.DAEMON_SET)
-    workloads = (workload for kind in kinds for workload in objects.get(kind, ()))
-    return tuple(sorted({fields.qualified_name(workload) for workload in workloads if _is_stand_in(workload)}))
+    return tuple(sorted({str(workload.ref) for workload in workloads if _is_stand_in(workload)}))
 
 
-def _is_stand_in(workload: Object) -> bool:
-    labels = fields.labels(workload)
-    return any(_STAND_IN_MARKER in word for word in (fields.name(workload), *labels.values()))
+def _is_stand_in(workload: WorkloadView) -> bool:
+    return any(_STAND_IN_MARKER in word for word in (workload.name, *workload.labels.values()))

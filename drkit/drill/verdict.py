@@ -6,10 +6,15 @@ Durations are in seconds. Points in time are seconds since the start of the reco
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import KW_ONLY, asdict, dataclass
-from typing import Any
+from pathlib import Path
 
-PASSED, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
+from pydantic import Field, computed_field
+
+from drkit.common.findings import Finding, Severity
+from drkit.common.values import PreciseTimestamp, Value
+from drkit.drill.record import PatchSurvival
+
+PASSED, EXCEEDED, LOST, INVALID = "passed", "exceeded", "lost", "invalid"
 OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
 EXIT_CODES = {PASSED: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
@@ -26,22 +31,20 @@ PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, 
 """The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
 
 
-@dataclass(frozen=True)
-class OutagePart:
+class OutagePart(Value):
     """One phase of an outage."""
 
     name: str
-    began: float
+    started: float
     ended: float
     evidence: str = ""
 
     @property
     def seconds(self) -> float:
-        return self.ended - self.began
+        return self.ended - self.started
 
 
-@dataclass(frozen=True)
-class Outage:
+class Outage(Value):
     """A period in which a probe failed.
 
     Attributes:
@@ -75,8 +78,7 @@ class Outage:
         return round(self.seconds - self.unobserved, 6)
 
 
-@dataclass(frozen=True)
-class ProbeSeries:
+class ProbeSeries(Value):
     """The results of one probe, either over new connections or over its long-lived session.
 
     Attributes:
@@ -85,14 +87,12 @@ class ProbeSeries:
         beyond: ``longest`` minus ``window``; None if not judged. At least ``every`` if an outage never ended.
         lateness_p99: the 99th percentile of the send delay.
         latency_p50: the median time from due to success. A skipped request completes with the next one.
-        predicted: the outage predicted from the cluster's settings, if any.
         skipped: the requests skipped because the session was busy; not included in ``sent``.
     """
 
     probe: str
     kind: str
     where: str
-    _: KW_ONLY
     session: bool
     every: float
     window: float | None
@@ -105,13 +105,10 @@ class ProbeSeries:
     lateness_p99: float
     latency_p50: float
     latency_p99: float
-    predicted: float | None = None
-    predicted_error: float | None = None
     skipped: int = 0
 
 
-@dataclass(frozen=True)
-class FaultTimes:
+class FaultTimes(Value):
     """When a fault was sent, acknowledged, observed and reverted."""
 
     fault: str
@@ -123,8 +120,7 @@ class FaultTimes:
     message: str = ""
 
 
-@dataclass(frozen=True)
-class Milestone:
+class Milestone(Value):
     """A notable event, such as a promotion or a rescheduled pod."""
 
     kind: str
@@ -134,8 +130,7 @@ class Milestone:
     """Seconds since the preceding fault was sent."""
 
 
-@dataclass(frozen=True)
-class WriteSummary:
+class WriteSummary(Value):
     """The writes of one probe, compared with the rows found afterwards.
 
     Attributes:
@@ -160,28 +155,18 @@ class WriteSummary:
     unknown_committed: int = 0
     two_primaries: str = ""
     unchecked: tuple[str, ...] = ()
-    _: KW_ONLY
     servers_known: bool = True
 
 
-@dataclass(frozen=True)
-class PatchSurvival:
-    """The state of the declared patches at the end of a drill.
+class DrillFiles(Value):
+    """The paths of a drill's record and reports."""
 
-    Attributes:
-        before: how many were applied before the drill.
-        lost: the patches and fields that are no longer applied.
-        error: why the check failed, if it did.
-    """
-
-    declared: int
-    before: int
-    lost: str = ""
-    error: str = ""
+    record: Path
+    verdict: Path
+    page: Path
 
 
-@dataclass(frozen=True)
-class Verdict:
+class Verdict(Value):
     """The result of a drill.
 
     Attributes:
@@ -191,7 +176,7 @@ class Verdict:
         series: in the drill's order, new connections before the session, the control probe last.
         ended: when the record ends.
         expect: the drill's expected events.
-        hold: the drill's invariants.
+        invariants: the drill's invariants.
         patches: None unless the drill requires ``patches kept``.
         stand_ins: simulated components. Their timing says nothing about the real ones.
         inconclusive: whether the run is invalid, even if lost writes determine the outcome.
@@ -201,8 +186,8 @@ class Verdict:
     scenario: str
     title: str
     cluster: str
-    started: str
-    outcome: str
+    started: PreciseTimestamp
+    outcome: str = Field(pattern="|".join(OUTCOMES))
     reasons: tuple[str, ...]
     notes: tuple[str, ...]
     faults: tuple[FaultTimes, ...]
@@ -211,23 +196,22 @@ class Verdict:
     ledgers: tuple[WriteSummary, ...]
     ended: float
     expect: tuple[str, ...] = ()
-    hold: tuple[str, ...] = ()
+    invariants: tuple[str, ...] = ()
     patches: PatchSurvival | None = None
     stand_ins: tuple[str, ...] = ()
-    _: KW_ONLY
     inconclusive: bool = False
+    files: DrillFiles | None = Field(default=None, exclude_if=lambda files: files is None)
+    """Where the reports were just written. The stored verdict leaves it out, so it depends on the record alone."""
 
     @property
     def is_valid(self) -> bool:
         """Whether the measured outages can be trusted."""
         return self.outcome != INVALID and not self.inconclusive
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def exit_code(self) -> int:
         return EXIT_CODES[self.outcome]
-
-    def as_json(self) -> dict[str, Any]:
-        return {**asdict(self), "exit_code": self.exit_code}
 
 
 def stand_in_caveat(names: Iterable[str]) -> str:
@@ -237,40 +221,32 @@ def stand_in_caveat(names: Iterable[str]) -> str:
     return f"stand-ins: {joined}: {caveat}" if joined else ""
 
 
-@dataclass(frozen=True)
-class VerdictFinding:
-    """One reason for a verdict's outcome. With the outcome ``PASSED`` it is only a note."""
-
-    outcome: str
-    text: str
-
-
-def invalid(text: str) -> VerdictFinding:
+def invalid(text: str) -> Finding:
     """Return a finding that makes the run inconclusive."""
-    return VerdictFinding(INVALID, text)
+    return Finding(code=INVALID, message=text)
 
 
-def exceeded(text: str) -> VerdictFinding:
+def exceeded(text: str) -> Finding:
     """Return a finding that the cluster missed a requirement."""
-    return VerdictFinding(EXCEEDED, text)
+    return Finding(code=EXCEEDED, message=text)
 
 
-def lost(text: str) -> VerdictFinding:
+def lost(text: str) -> Finding:
     """Return a finding that acknowledged writes are missing."""
-    return VerdictFinding(LOST, text)
+    return Finding(severity=Severity.CRITICAL, code=LOST, message=text)
 
 
-def note(text: str) -> VerdictFinding:
+def note(text: str) -> Finding:
     """Return a finding that does not affect the outcome."""
-    return VerdictFinding(PASSED, text)
+    return Finding(severity=Severity.NOTE, code=PASSED, message=text)
 
 
-def combine_findings(findings: Iterable[VerdictFinding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
-    """Return the worst outcome, all reasons (worst first) and the notes."""
-    ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.outcome))
-    reasons = tuple(finding.text for finding in ordered if finding.outcome != PASSED)
-    notes = tuple(finding.text for finding in ordered if finding.outcome == PASSED)
-    return ordered[0].outcome if ordered else PASSED, reasons, notes
+def combine_findings(findings: Iterable[Finding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+    """Return the worst outcome, all reasons (worst first) and the notes. A finding's code is its outcome."""
+    ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.code))
+    reasons = tuple(finding.message for finding in ordered if finding.is_failure)
+    notes = tuple(finding.message for finding in ordered if not finding.is_failure)
+    return ordered[0].code if ordered else PASSED, reasons, notes
 
 
 def format_seconds(seconds: float) -> str:
@@ -281,8 +257,3 @@ def format_seconds(seconds: float) -> str:
 def format_count(number: int, noun: str) -> str:
     """Format a count with its noun: ``1 request``, ``3 requests``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
-def outcome_label(outcome: str) -> str:
-    """Return an outcome as reports and metrics show it. In JSON, a drill that passed has the outcome ``kept``."""
-    return "passed" if outcome == PASSED else outcome

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import ClusterConfig
 from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import resource_addresses
@@ -125,7 +126,7 @@ def list_old_endpoints(
     parts = urlsplit(api)
     api_addresses = resolve(parts.hostname) if parts.hostname else frozenset()
     result = []
-    for member in merge_members(cluster.servers, nodes):
+    for member in merge_members(cluster.servers, map(NodeView.of, nodes)):
         if member.address:
             resolved = resolve(member.address)
             ports = [cluster.ssh.port or SSH_PORT, *([member.api_port] if member.is_server else [])]

@@ -15,6 +15,7 @@ from pathlib import Path
 from secrets import token_hex
 from urllib.parse import urlsplit
 
+from drkit.cluster.views.node_view import NodeView
 from drkit.common import process, state
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
@@ -25,7 +26,6 @@ from drkit.setup.discover import (
     SSH_KEY_FILE,
     TOKEN_VARIABLE,
     DiscoveredCluster,
-    DiscoveredNode,
     DiscoveredProject,
     ProbedUrl,
     SshLogin,
@@ -103,7 +103,7 @@ def _header(discovery: DiscoveredCluster) -> Iterator[str]:
         yield "#"
         yield "# Not found:"
     for item in discovery.missing:
-        yield yaml_comment(f"- {item.subject}: {item.reason}" + (f" ({item.hint})" if item.hint else ""))
+        yield yaml_comment(f"- {item.subject}: {item.message}" + (f" ({item.hint})" if item.hint else ""))
 
 
 def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
@@ -122,12 +122,12 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if servers:
         yield _line("  servers:", "control plane nodes; agents are discovered through the API")
         for node in servers:
-            yield _line(f"    - {_format_node(node)}", node.ssh_error or "SSH works")
+            yield _line(f"    - {_format_node(node)}", discovery.ssh_error(node) or "SSH works")
     else:
         yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
     agents = [node for node in discovery.machines if not node.is_server]
     for node in agents:
-        yield yaml_comment(f"agent {node.name} at {node.address}: {node.ssh_error or 'SSH works'}", 2)
+        yield yaml_comment(f"agent {node.name} at {node.address}: {discovery.ssh_error(node) or 'SSH works'}", 2)
     if discovery.project is not None:
         yield _line(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
     else:
@@ -140,7 +140,7 @@ def _format_login(login: SshLogin) -> str:
     return "{" + ", ".join([*entries, *([f"port: {login.port}"] if login.port else [])]) + "}"
 
 
-def _format_node(machine: DiscoveredNode) -> str:
+def _format_node(machine: NodeView) -> str:
     return f"{{name: {yaml_scalar(machine.name)}, address: {yaml_scalar(machine.address)}}}"
 
 
@@ -194,8 +194,8 @@ def _signing_section() -> Iterator[str]:
 def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if discovery.postgres:
         yield "# All databases of all CloudNativePG clusters are backed up. Found so far:"
-    for cluster in discovery.postgres:
-        description = f"{cluster.name}: {', '.join(cluster.databases)}" if cluster.databases else cluster.name
+    for cluster, databases in discovery.postgres.items():
+        description = f"{cluster}: {', '.join(databases)}" if databases else str(cluster)
         yield yaml_comment(f"- {description}")
     yield _line("databases:", "those outside the cluster; options for those inside")
     if discovery.database:
@@ -241,8 +241,9 @@ def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
             )
     yield _disabled("  watchdog: admin-host", "reverts faults on other hosts; `local` for this machine")
     yield _disabled("  hours: 01:00-05:00 Europe/Berlin", "when drills may start")
-    if len(discovery.postgres) == 1 and _is_cnpg(discovery.postgres[0].name):
-        yield _line(f"  database: {yaml_scalar(discovery.postgres[0].name)}", "where probes read and write")
+    clusters = [str(cluster) for cluster in discovery.postgres]
+    if len(clusters) == 1 and _is_cnpg(clusters[0]):
+        yield _line(f"  database: {yaml_scalar(clusters[0])}", "where probes read and write")
     else:
         yield _disabled("  database: postgres/main-db", "where probes read and write, if there are several")
 

@@ -16,23 +16,26 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import urllib3
+from pydantic import field_serializer
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, fields, kubeconfig
-from drkit.cluster.kube.api import Object, list_items
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.inventory import ClusterMember, connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.nodes.ssh_connection import default_key_files
+from drkit.cluster.views.network_views import IngressView
+from drkit.cluster.views.node_view import NodeView
 from drkit.common import process
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
+from drkit.common.values import Ref, Value
 from drkit.providers.hetzner import project
 from drkit.sources.postgres import cnpg_databases
 
@@ -48,7 +51,6 @@ _API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_
 _LOGIN_SECONDS = 20.0
 _MAX_WORKERS = 8
 _KUBECONFIG_VARIABLE = "KUBECONFIG"
-_INGRESSES = "/apis/networking.k8s.io/v1/ingresses"
 
 _MAX_URLS = 50
 """A sample is enough in a cluster with one host name per tenant."""
@@ -64,25 +66,6 @@ class SshLogin:
     key: Path | None = None
     known_hosts: Path | None = None
     port: int | None = None
-
-
-@dataclass(frozen=True)
-class DiscoveredNode:
-    """A cluster node. ``ssh_error`` is empty if login works."""
-
-    name: str
-    address: str
-    _: KW_ONLY
-    is_server: bool
-    ssh_error: str = ""
-
-
-@dataclass(frozen=True)
-class DiscoveredPostgres:
-    """A CloudNativePG cluster (``namespace/name``), with its databases if they could be listed."""
-
-    name: str
-    databases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -108,30 +91,33 @@ class DiscoveredProject:
     zones: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
-class FailedLookup:
-    """An item that could not be discovered, with the reason and a hint."""
-
-    subject: str
-    reason: str
-    hint: str = ""
-
-
-@dataclass(frozen=True)
-class DiscoveredCluster:
+class DiscoveredCluster(Value):
     """The result of discovery. ``vault`` is the parent location of the vaults, if the user gave one."""
 
     name: str
     kubeconfig: Path | None = None
     login: SshLogin = SshLogin()
-    machines: tuple[DiscoveredNode, ...] = ()
-    postgres: tuple[DiscoveredPostgres, ...] = ()
+    machines: tuple[NodeView, ...] = ()
+    postgres: Mapping[Ref, tuple[str, ...]] = {}
+    """The CloudNativePG clusters, each with its databases if they could be listed."""
     health_urls: tuple[ProbedUrl, ...] = ()
     project: DiscoveredProject | None = None
     vault: str = ""
-    missing: tuple[FailedLookup, ...] = ()
+    missing: tuple[Finding, ...] = ()
     database: str = ""
     """The name of the only database, in a setup without a cluster."""
+
+    def ssh_error(self, node: NodeView) -> str:
+        """Return why the login to a node failed; empty if it works."""
+        return next((item.message for item in self.missing if item.subject == _login_subject(node)), "")
+
+    @field_serializer("machines")
+    def _summarize_machines(self, machines: Sequence[NodeView]) -> list[dict[str, object]]:
+        """Leave out the annotations, whose k3s arguments may contain secrets."""
+        return [
+            {"name": node.name, "address": node.address, "is_server": node.is_server, "ssh_error": self.ssh_error(node)}
+            for node in machines
+        ]
 
 
 @dataclass(frozen=True)
@@ -154,16 +140,16 @@ class _Search:
     """Collects failed lookups in order."""
 
     def __init__(self) -> None:
-        self.missing: list[FailedLookup] = []
+        self.missing: list[Finding] = []
 
     def attempt(self, subject: str, lookup: Callable[[], T], default: T) -> T:
         """Return the result of ``lookup``. If it fails, record the failure and return ``default``."""
         try:
             return lookup()
         except DrkitError as error:
-            self.missing.append(FailedLookup(subject, error.message, error.hint))
+            self.missing.append(Finding.from_error(error, subject))
         except process.DeadlineExceeded as error:
-            self.missing.append(FailedLookup(subject, str(error)))
+            self.missing.append(Finding(subject=subject, message=str(error)))
         return default
 
 
@@ -171,29 +157,22 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     """Discover everything that can be found, and record the rest as missing."""
     search = _Search()
     file, kube = _find_api(options, search)
-    node_objects: list[Object] = search.attempt("nodes", lambda: inventory.list_nodes(kube), []) if kube else []
-    members = inventory.merge_members((), node_objects)
-    machines = _discover_nodes(members, options.login, search)
+    nodes: list[NodeView] = search.attempt("nodes", lambda: NodeView.read_all(kube), []) if kube else []
+    machines = inventory.merge_members((), nodes)
     login = options.login
+    reached = _find_reachable(machines, login, search)
     if machines and login.key is None:
-        reached = [member for member, machine in zip(members, machines, strict=True) if not machine.ssh_error]
         login = replace(login, key=_find_key_file(reached, login, search))
-    cloud_project = _discover_project(options, machines, search)
-    postgres: tuple[DiscoveredPostgres, ...] = ()
-    probes: tuple[ProbedUrl, ...] = ()
-    if kube:
-        postgres = _discover_postgres(kube, search)
-        probes = _discover_health_urls(kube, search)
     return DiscoveredCluster(
-        options.name,
-        file,
-        login,
-        machines,
-        postgres,
-        probes,
-        cloud_project,
-        options.vault,
-        tuple(search.missing),
+        name=options.name,
+        kubeconfig=file,
+        login=login,
+        machines=machines,
+        project=_discover_project(options, machines, search),
+        postgres=_discover_postgres(kube, search) if kube else {},
+        health_urls=_discover_health_urls(kube, search) if kube else (),
+        vault=options.vault,
+        missing=tuple(search.missing),
     )
 
 
@@ -214,7 +193,7 @@ def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpA
     if not existing:
         searched = ", ".join(map(str, kubeconfig_candidates(options)))
         hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
-        search.missing.append(FailedLookup("kubeconfig", f"looked for {searched}", hint))
+        search.missing.append(Finding(subject="kubeconfig", message=f"looked for {searched}", hint=hint))
         return None, None
     for file in existing:
         kube = search.attempt(f"kubeconfig {file}", lambda file=file: _connect(file), None)  # type: ignore[misc]
@@ -229,81 +208,77 @@ def _connect(file: Path) -> HttpApi:
     return kube
 
 
-def _discover_nodes(
-    cluster_members: Sequence[ClusterMember], login: SshLogin, search: _Search
-) -> tuple[DiscoveredNode, ...]:
-    """Test root login on all nodes concurrently."""
+def _find_reachable(machines: Sequence[NodeView], login: SshLogin, search: _Search) -> list[NodeView]:
+    """Return the nodes on which the login as root works."""
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        problems = list(pool.map(lambda member: _test_login(member, login), cluster_members))
-    discovered = []
-    for member, problem in zip(cluster_members, problems, strict=True):
-        discovered.append(
-            DiscoveredNode(
-                member.name, member.address, is_server=member.is_server, ssh_error=problem.reason if problem else ""
-            )
-        )
-        if problem is not None:
-            search.missing.append(problem)
-    return tuple(discovered)
+        problems = list(pool.map(_test_login, machines, repeat(login)))
+    search.missing += filter(None, problems)
+    return [node for node, problem in zip(machines, problems, strict=True) if problem is None]
 
 
-def _find_key_file(reached: Sequence[ClusterMember], login: SshLogin, search: _Search) -> Path | None:
+def _login_subject(node: NodeView) -> str:
+    return f"SSH to {node.name}"
+
+
+def _find_key_file(reached: Sequence[NodeView], login: SshLogin, search: _Search) -> Path | None:
     """Return the file in ``~/.ssh`` that logs in to all reached nodes. The escrow bundle needs a named file."""
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
         for file in default_key_files() if reached else ():
             if not any(pool.map(_test_login, reached, repeat(replace(login, key=file)))):
                 return file
     hint = "set cluster.ssh.key to the private key's file, or the escrow bundle will be incomplete"
-    search.missing.append(FailedLookup("SSH key", "no default key in ~/.ssh logs in to the nodes", hint))
+    search.missing.append(
+        Finding(subject="SSH key", message="no default key in ~/.ssh logs in to the nodes", hint=hint)
+    )
     return None
 
 
-def _test_login(member: ClusterMember, login: SshLogin) -> FailedLookup | None:
-    subject = f"SSH to {member.name}"
+def _test_login(member: NodeView, login: SshLogin) -> Finding | None:
+    subject = _login_subject(member)
     ssh = SshConfig(user=login.user or None, key=login.key, known_hosts=login.known_hosts, port=login.port)
     node = connect_node(member.name, member.address, ssh)
     try:
         result = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
     except DrkitError as error:
-        return FailedLookup(subject, error.message, error.hint)
+        return Finding.from_error(error, subject)
     except process.DeadlineExceeded as error:
-        return FailedLookup(subject, str(error))
+        return Finding(subject=subject, message=str(error))
     finally:
         if isinstance(node, SshNode):
             node.close()
     if result.stdout.strip() != b"0":
-        return FailedLookup(subject, "the SSH user is not root", "log in as root: --ssh-user root")
+        return Finding(subject=subject, message="the SSH user is not root", hint="log in as root: --ssh-user root")
     return None
 
 
-def _discover_postgres(kube: HttpApi, search: _Search) -> tuple[DiscoveredPostgres, ...]:
-    clusters: list[PostgresCluster] = search.attempt("CloudNativePG", lambda: cnpg.list_clusters(kube), [])
+def _discover_postgres(kube: HttpApi, search: _Search) -> dict[Ref, tuple[str, ...]]:
+    clusters: list[Ref] = search.attempt("CloudNativePG", lambda: cnpg.list_clusters(kube), [])
     with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
-        return tuple(pool.map(lambda cluster: _discover_databases(kube, cluster, search), clusters))
+        return dict(pool.map(lambda cluster: (cluster, _discover_databases(kube, cluster, search)), clusters))
 
 
-def _discover_databases(kube: HttpApi, cluster: PostgresCluster, search: _Search) -> DiscoveredPostgres:
+def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[str, ...]:
     """List a cluster's databases if its primary is available, without waiting for a failover."""
 
     def query() -> tuple[str, ...]:
         primary = cnpg.current_primary(kube, cluster)
         return () if isinstance(primary, str) else tuple(cnpg_databases.list_databases(kube, cluster))
 
-    return DiscoveredPostgres(str(cluster), search.attempt(f"databases of {cluster}", query, ()))
+    return search.attempt(f"databases of {cluster}", query, ())
 
 
 def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
-    ingresses: list[Object] = search.attempt("Ingresses", lambda: list_items(kube, _INGRESSES), [])
+    ingresses: list[IngressView] = search.attempt("Ingresses", lambda: IngressView.read_all(kube), [])
     return probe_ingresses(ingresses)
 
 
-def _discover_project(
-    options: InitOptions, machines: Sequence[DiscoveredNode], search: _Search
-) -> DiscoveredProject | None:
+def _discover_project(options: InitOptions, machines: Sequence[NodeView], search: _Search) -> DiscoveredProject | None:
     token = options.environment.get(TOKEN_VARIABLE, "")
     if not token:
         hint = f"if the servers are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
-        search.missing.append(FailedLookup("Hetzner Cloud project", f"${TOKEN_VARIABLE} is not set", hint))
+        search.missing.append(
+            Finding(subject="Hetzner Cloud project", message=f"${TOKEN_VARIABLE} is not set", hint=hint)
+        )
         return None
     register_secret(token)
     resources = search.attempt(
@@ -312,24 +287,27 @@ def _discover_project(
     matched = None if resources is None else match_project(resources, machines)
     if resources is not None and matched is None:
         search.missing.append(
-            FailedLookup("Hetzner Cloud project", "none of its servers belongs to the cluster", "check the token")
+            Finding(
+                subject="Hetzner Cloud project",
+                message="none of its servers belongs to the cluster",
+                hint="check the token",
+            )
         )
     return matched
 
 
-def ingress_urls(ingresses: Iterable[Object]) -> tuple[str, ...]:
+def ingress_urls(ingresses: Iterable[IngressView]) -> tuple[str, ...]:
     """Return a sorted URL for each Ingress host, skipping wildcards and invalid names."""
     addresses = set()
     for ingress in ingresses:
-        tls_hosts = {host for entry in fields.items(ingress, "spec", "tls") for host in fields.items(entry, "hosts")}
-        for rule in fields.items(ingress, "spec", "rules"):
-            host = fields.text(rule, "host")
+        tls_hosts = {host for entry in ingress.tls for host in entry.hosts}
+        for host in (rule.host for rule in ingress.rules):
             if host and all(part.replace("-", "").isalnum() and part.isascii() for part in host.split(".")):
                 addresses.add(f"{'https' if host in tls_hosts else 'http'}://{host}/")
     return tuple(sorted(addresses))
 
 
-def probe_ingresses(ingresses: Iterable[Object]) -> tuple[ProbedUrl, ...]:
+def probe_ingresses(ingresses: Iterable[IngressView]) -> tuple[ProbedUrl, ...]:
     """Request the URL of each Ingress host once."""
     with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
         return tuple(pool.map(probe_url, ingress_urls(ingresses)[:_MAX_URLS]))
@@ -345,7 +323,7 @@ def probe_url(url: str) -> ProbedUrl:
     return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")
 
 
-def match_project(resources: project.ProjectResources, machines: Sequence[DiscoveredNode]) -> DiscoveredProject | None:
+def match_project(resources: project.ProjectResources, machines: Sequence[NodeView]) -> DiscoveredProject | None:
     """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
 
     Servers are matched by name or public address. Malformed API fields count as missing.

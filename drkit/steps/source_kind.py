@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
@@ -12,7 +12,7 @@ from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
-from drkit.common.values import Value
+from drkit.common.values import Ref, Value
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Details, Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -22,6 +22,7 @@ from drkit.vault.site import Site
 from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
+    from drkit.cluster.views.workload_views import WorkloadView
     from drkit.steps.request import RestoreRequest
     from drkit.steps.restorer import Restorer
     from drkit.steps.step import RecoveryStep
@@ -61,6 +62,14 @@ class PointDifference(Value):
     change: str = "changed"
     before: Any = None
     after: Any = None
+
+
+@dataclass(frozen=True)
+class SourceSuggestion:
+    """Why a source should be added, and the keys of drkit.yaml that add it."""
+
+    reason: str
+    settings: Mapping[str, Any]
 
 
 class SourceKind(Generic[D]):
@@ -154,6 +163,16 @@ class SourceKind(Generic[D]):
     def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
         """Return the steps that recover a newer state than the recovery points have."""
         return ()
+
+    # Audit and runbooks
+
+    def suggest_dump(self, workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
+        """Suggest a source for a database in the workload that none of the named ``sources`` dumps."""
+        return None
+
+    def locate_database(self, source: str) -> tuple[Ref, str] | None:
+        """Return the CloudNativePG cluster and the database that the source with this name holds, if any."""
+        return None
 
     # What the user sees
 

@@ -1,17 +1,17 @@
-"""Health check settings of the lab's load balancer, for outage predictions."""
+"""Health check settings of the lab's load balancer, for the audit."""
 
 from __future__ import annotations
 
 from docker.errors import DockerException
 
-from drkit.audit.settings.timing_model import HealthCheckTiming, TimingValue
+from drkit.audit.audit_snapshot import BalancerCheck
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit_lab import docker_engine, routing_config, running_lab
 from drkit_lab.topology import ContainerRole
 
 
-def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
+def read_lab_health_checks(config: Config) -> tuple[BalancerCheck, ...]:
     """Return the health checks of the lab's load balancer; empty if no lab is configured.
 
     Raises:
@@ -29,18 +29,17 @@ def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
         raise PreflightFailed(f"cannot query the lab {name}: {error}", "drkit lab status") from error
 
 
-def to_health_checks(state: routing_config.HaproxyState, balancer: str) -> tuple[HealthCheckTiming, ...]:
+def to_health_checks(state: routing_config.HaproxyState, balancer: str) -> tuple[BalancerCheck, ...]:
     """Convert the configuration of the lab's load balancer, whose targets are named after nodes."""
-    origin = f"the lab's load balancer {balancer}"
     return tuple(
-        HealthCheckTiming(
+        BalancerCheck(
             balancer=balancer,
             port=service.listen,
             destination=service.destination,
             targets=tuple(sorted(state.targets)),
-            interval=TimingValue(service.check.interval, origin),
-            timeout=TimingValue(service.check.timeout, origin),
-            retries=TimingValue(service.check.retries, origin),
+            interval=service.check.interval,
+            timeout=service.check.timeout,
+            retries=service.check.retries,
             proxy=service.proxy,
         )
         for service in state.services

@@ -89,7 +89,6 @@ def find_lab(engine: DockerClient, lab: str) -> LabTopology | None:
         recorded["agents"],
         LabDatastore(recorded["datastore"]),
         recorded.get("k3s", ""),
-        recorded.get("memory", 0),
         recorded.get("disk", 0),
     )
     return plan_topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
@@ -114,7 +113,6 @@ def create_lab_network(engine: DockerClient, spec: LabSpec, directory: Path) -> 
         "agents": spec.agents,
         "datastore": str(spec.datastore),
         "k3s": spec.k3s,
-        "memory": spec.memory,
         "disk": spec.disk,
     }
     labels = {LABEL: spec.name, SPEC_LABEL: json.dumps(recorded), DIRECTORY_LABEL: str(directory)}
@@ -188,8 +186,6 @@ def create_container(
         environment={DISK_VARIABLE: str(spec.disk)} if spec.disk else None,
         device_cgroup_rules=list(spec.devices),
         # Equal limits disable swap.
-        mem_limit=spec.memory or None,
-        memswap_limit=spec.memory or None,
     )
 
 

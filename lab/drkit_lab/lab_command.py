@@ -21,7 +21,7 @@ from drkit.cli.common import (
 )
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit_lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
-from drkit_lab.topology import MAX_AGENTS, MAX_GIB, MAX_SERVERS, LabDatastore, LabSpec
+from drkit_lab.topology import MAX_AGENTS, MAX_SERVERS, LabDatastore, LabSpec
 
 NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
 
@@ -67,7 +67,6 @@ def up(
             help="The k3s air-gap archive (k3s-airgap-images-….tar.zst), for use without a registry.",
         ),
     ] = None,
-    memory: Annotated[int, typer.Option(help=f"Memory per node in GiB, up to {MAX_GIB}. 0 means no limit.")] = 0,
     disk: Annotated[int, typer.Option(help="Disk space for k3s per node in GiB. 0 means no limit.")] = 0,
     workload: Annotated[
         bool, typer.Option("--workload", help="Deploy a sample workload: PostgreSQL, PgBouncer, a web application.")
@@ -81,7 +80,7 @@ def up(
     With DRKIT_LAB_REAL=1, the command fails instead of using a stand-in.
     """
     release = load_custom_k3s(k3s, k3s_images)
-    spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, memory, disk)
+    spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, disk)
 
     from drkit_lab import docker_engine
 

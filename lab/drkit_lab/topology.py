@@ -62,7 +62,6 @@ class LabSpec:
 
     Attributes:
         k3s: the digest of a user-supplied binary, the name of a pulled image, or empty for the stand-in.
-        memory: each node's memory limit in GiB, or 0 for no limit.
         disk: the size of each node's k3s data directory in GiB, or 0 for no limit.
 
     Raises:
@@ -74,7 +73,6 @@ class LabSpec:
     agents: int = 2
     datastore: LabDatastore = LabDatastore.ETCD
     k3s: str = ""
-    memory: int = 0
     disk: int = 0
 
     def __post_init__(self) -> None:
@@ -93,9 +91,9 @@ class LabSpec:
                 "the SQLite datastore supports only one server",
                 "use --servers 1 or --datastore etcd",
             )
-        if not (0 <= self.memory <= MAX_GIB and 0 <= self.disk <= MAX_GIB):
+        if not 0 <= self.disk <= MAX_GIB:
             raise UsageError(
-                f"cannot create nodes with {self.memory} GiB of memory and a disk of {self.disk} GiB",
+                f"cannot create nodes with a disk of {self.disk} GiB",
                 f"use 1 to {MAX_GIB} GiB, or 0 for no limit",
             )
 
@@ -103,9 +101,7 @@ class LabSpec:
         k3s = f"the custom k3s {self.k3s}" if self.k3s else "the stand-in for k3s"
         if self.k3s_image:
             k3s = self.k3s_image
-        limits = [f"{self.memory} GiB of memory"] if self.memory else []
-        limits += [f"a disk of {self.disk} GiB"] if self.disk else []
-        per_node = f", each node with {' and '.join(limits)}" if limits else ""
+        per_node = f", each node with a disk of {self.disk} GiB" if self.disk else ""
         return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{per_node}"
 
     @property
@@ -176,8 +172,6 @@ class LabContainer:
     volumes: Mapping[str, str]
     """The mount point of each volume, by name."""
     labels: Mapping[str, str]
-    memory: int = 0
-    """The memory limit in bytes, or 0 for no limit."""
     disk: int = 0
     """The size of k3s's data directory in GiB, or 0 for no limit."""
 
@@ -269,7 +263,7 @@ def extra_container(
         address=address,
         volumes={docker_name(name, member, volume_id, part): path for part, path in _VOLUMES.get(role, {}).items()},
         labels={**labels, LABEL: name, ROLE_LABEL: str(role), MEMBER_LABEL: member},
-        **_resource_limits(lab.spec, role),
+        disk=lab.spec.disk if role.is_node else 0,
     )
 
 
@@ -291,9 +285,5 @@ def _container(spec: LabSpec, subnet: IPv4Network, role: ContainerRole, member: 
         address=str(subnet[_LAST_OCTET[role] + number]),
         volumes={docker_name(lab, member, part): path for part, path in _VOLUMES.get(role, {}).items()},
         labels={LABEL: lab, ROLE_LABEL: str(role), MEMBER_LABEL: member},
-        **_resource_limits(spec, role),
+        disk=spec.disk if role.is_node else 0,
     )
-
-
-def _resource_limits(spec: LabSpec, role: ContainerRole) -> dict[str, int]:
-    return {"memory": spec.memory * 2**30, "disk": spec.disk} if role.is_node else {}

@@ -5,7 +5,6 @@ The CloudNativePG definitions come from the lab's stand-in, or from the release 
 
 from __future__ import annotations
 
-import base64
 import copy
 import os
 import subprocess
@@ -18,18 +17,17 @@ import pytest
 import yaml
 
 from drkit.audit.audit_report import format_fix
-from drkit.audit.audit_snapshot import AuditSnapshot, qualified_kind
-from drkit.audit.from_live_cluster import collect_objects
-from drkit.audit.rules.rule import Finding
+from drkit.audit.rules.rule import AuditFinding
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import Object, Resource, list_if_served
 from drkit.cluster.kube.object_diff import REMOVED, diff_objects
+from drkit.cluster.views.cluster_view import ALL_VIEWS
 from drkit.common.config.patch_section import ObjectPatch
 from drkit_lab import cnpg
 from drkit_lab.releases import MANIFEST_VARIABLE
-from tests.support.audit.cluster_changes import Case, add_objects, config_map, deployment
+from tests.support.audit.cluster_changes import Case, deployment
 from tests.support.audit.fix_simulator import KINDS, reschedule
-from tests.support.audit.reference_cluster import NOW, Objects, hardened, snapshot
+from tests.support.audit.reference_cluster import Objects, SampleCluster, snapshot
 from tests.support.audit.rule_violations import CASES
 from tests.support.lab.planes import Plane, plane
 from tests.unit.audit.test_fixes import broken_cluster, rule_findings
@@ -41,14 +39,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 _SERVER_MANAGED_FIELDS: Final = ("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields")
 
 
-def findings_with_patches(case: Case) -> list[Finding]:
+def findings_with_patches(case: Case) -> list[AuditFinding]:
     return [finding for finding in rule_findings(broken_cluster(case), case.rule) if finding.fix.patch_kind == "apply"]
 
 
 PATCH_CASES: Final = [case for case in CASES if findings_with_patches(case)]
 COMMAND_RULES: Final = {
     "disruption-budget-idle": "poddisruptionbudgets.policy",
-    "secret-in-configmap": "configmaps",
     "server-takes-workloads": "nodes",
 }
 """Rules whose commands alone resolve the finding, mapped to the kind that they change."""
@@ -83,7 +80,7 @@ def cluster() -> Iterator[Plane]:
         yield cluster
 
 
-def reset_objects(cluster: Plane, state: AuditSnapshot) -> None:
+def reset_objects(cluster: Plane, state: SampleCluster) -> None:
     """Replace the cluster's patchable objects with those in ``state``."""
     cluster.kubectl("delete", ",".join(KINDS.values()), "--all", "--all-namespaces")
     create_objects(cluster, [obj for kind in KINDS.values() for obj in state.objects(kind)])
@@ -100,12 +97,20 @@ def create_objects(cluster: Plane, objects: list[Object]) -> None:
     cluster.make(desired)
 
 
+def qualified_kind(resource: Resource) -> str:
+    return f"{resource.plural}.{resource.group}".removesuffix(".")
+
+
+def list_kind(cluster: Plane, kind: str) -> tuple[Object, ...]:
+    resource = next(view.resource for view in ALL_VIEWS if qualified_kind(view.resource) == kind)
+    return tuple(list_if_served(cluster.api, resource.path))
+
+
 def list_patchable_objects(cluster: Plane) -> dict[str, tuple[Object, ...]]:
-    now = collect_objects(cluster.api, NOW)
-    return {kind: now.objects(kind) for kind in KINDS.values()}
+    return {kind: list_kind(cluster, kind) for kind in KINDS.values()}
 
 
-def state_after_rollout(cluster: Plane, before: AuditSnapshot, patched: list[Finding]) -> AuditSnapshot:
+def state_after_rollout(cluster: Plane, before: SampleCluster, patched: list[AuditFinding]) -> SampleCluster:
     """Return the cluster state after the pods of the patched workloads are recreated."""
     after = replace(copy.deepcopy(before), listed={**copy.deepcopy(before.listed), **list_patchable_objects(cluster)})
     for finding in patched:
@@ -151,19 +156,8 @@ def test_suggested_commands_resolve_the_finding(cluster: Plane, case: Case) -> N
     for finding in rule_findings(faulty, case.rule):
         for line in finding.fix.commands:
             paste_into_shell(cluster, line)
-    fixed = replace(faulty, listed={**faulty.listed, kind: collect_objects(cluster.api, NOW).objects(kind)})
+    fixed = replace(faulty, listed={**faulty.listed, kind: list_kind(cluster, kind)})
     assert rule_findings(fixed, case.rule) == ()
-
-
-def test_value_moved_to_a_secret_is_preserved_byte_for_byte(cluster: Plane) -> None:
-    value = "HOST=db\nAPI_KEY=0123456789abcdef\n\n"
-    exposed = config_map("exposed", **{"app.env": value})
-    create_objects(cluster, [exposed])
-    (finding,) = rule_findings(hardened(add_objects("configmaps", exposed)), "secret-in-configmap")
-    for line in finding.fix.commands:
-        paste_into_shell(cluster, line)
-    secret = cluster.api.get("/api/v1/namespaces/docfast/secrets/exposed-app.env")
-    assert base64.b64decode(secret["data"]["app.env"]).decode() == value
 
 
 @pytest.mark.parametrize("case", PATCH_CASES, ids=lambda case: case.rule)

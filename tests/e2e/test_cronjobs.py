@@ -199,7 +199,7 @@ title: CoreDNS is gone, and a pod of the cluster has done it
 description: Pages need no name meanwhile.
 suite: [{SUITE}]
 probes: [{{kind: http, window: 60s}}]
-faults: [{{fault: delete-pod, on: {{pod: coredns, which: all}}, lasts: 30s, options: {{grace: 0}}}}]
+faults: [{{fault: delete-pod, on: {{pod: coredns, which: all}}, duration: 30s, options: {{grace: 0}}}}]
 """
 
 

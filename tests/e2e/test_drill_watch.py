@@ -48,7 +48,8 @@ def test_watcher_records_changes_across_an_api_server_restart(cluster: Plane) ->
             ]
 
         apis = [connect(cluster.running.access, FAIL_FAST_LIMITS)]
-        with Recorder(path, time.monotonic()) as recorder, ClusterWatcher(recorder, apis) as watcher:
+        recorder = Recorder(path, time.monotonic())
+        with ClusterWatcher(recorder, apis) as watcher:
             assert watcher.wait_for_sync(60) == ()
             cluster.api.create(slices, _SLICE)
             until(lambda: events(record.ENDPOINT_ADDED))

@@ -114,7 +114,7 @@ faults:
   - fault: delete-pod
     on: {{pod: any, namespace: docfast-staging, labels: {{app: docfast-staging}}}}
     options: {{grace: 0}}
-    lasts: 20s
+    duration: 20s
 """,
     )
     status, verdict = runner.run("single-replica")
@@ -149,8 +149,8 @@ steady: {for: 5s}
 probes:
   - {kind: sql-write, name: local, through: service, via: affected, window: 600s}
 faults:
-  - {fault: isolate, on: {node: worker-with-primary}, lasts: 75s}
-hold: [no acknowledged write lost]
+  - {fault: isolate, on: {node: worker-with-primary}, duration: 75s}
+invariants: [no acknowledged write lost]
 settle: 5m
 """,
     )
@@ -196,7 +196,7 @@ steady: {{for: 3s}}
 probes:
   - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}
 faults:
-  - {{fault: isolate, on: {{node: worker, name: agent-1}}, lasts: 10s}}
+  - {{fault: isolate, on: {{node: worker, name: agent-1}}, duration: 10s}}
 """,
     )
     fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
@@ -223,7 +223,7 @@ steady: {{for: 3s}}
 probes:
   - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}
 faults:
-  - {{fault: {fault}, on: {{node: worker, name: agent-2}}, lasts: 5s}}
+  - {{fault: {fault}, on: {{node: worker, name: agent-2}}, duration: 5s}}
 """,
     )
     child = runner.start_until_fault("killed")
@@ -249,13 +249,13 @@ probes:
   - {{kind: kube-api, at: {"client" if node == "etcd" else "kubeconfig"}}}
   - {{kind: http, url: "http://docfast.{zone}/health", window: {window}}}
 faults:
-  - {{fault: isolate, on: {{node: {node}}}, lasts: 15s}}
+  - {{fault: isolate, on: {{node: {node}}}, duration: 15s}}
 """,
         )
     result = runner.run_command("run", "--suite", "evening")
     total = result.json()
     outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
-    assert outcomes == {"one": "kept", "two": "exceeded"}, result.err
+    assert outcomes == {"one": "passed", "two": "exceeded"}, result.err
     assert (total["outcome"], result.status) == ("invalid", INVALID)
     assert [entry["scenario"] for entry in total["not_run"]] == ["three"]
 

@@ -15,8 +15,8 @@ from tests.support.site import CommandResult
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
-REFERENCE = ("--memory", "2", "--disk", "6")
-"""The reference topology, with memory and disk limits that a fault can exhaust."""
+REFERENCE = ("--disk", "6")
+"""The reference topology, with a disk limit that a fault can exhaust."""
 THREE_SERVERS = ("--servers", "3", "--agents", "1")
 THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}
 MAX_ATTEMPTS = 3
@@ -62,11 +62,9 @@ def shortened(name: str) -> str:
     """Return a scenario with its own faults, targets and probes, but without the minutes of observation."""
     scenario = YAML(typ="safe").load(bundled_dir() / f"{name}.yaml")
     for fault in scenario["faults"]:
-        fault["lasts"] = LONGER_FAULTS.get(name, SHORT_FAULT)
+        fault["duration"] = LONGER_FAULTS.get(name, SHORT_FAULT)
         if fault["on"].get("which") == "each":
             fault["after"] = SHORT_FAULT
-        for option in ("delay", "jitter"):  # they need netem in the host's kernel
-            fault.get("options", {}).pop(option, None)
     return json.dumps(scenario | {"steady": {"for": "3s"}})
 
 

@@ -27,8 +27,8 @@ ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
 SCENARIO = """
 title: k3s is upgraded on its server
 probes: [{kind: kube-api, window: 5m}]
-faults: [{fault: upgrade-k3s, on: {node: control-plane}, after: 1s, lasts: 20s}]
-hold: [patches kept]
+faults: [{fault: upgrade-k3s, on: {node: control-plane}, after: 1s, duration: 20s}]
+invariants: [patches kept]
 """
 K3S = "/usr/local/bin/k3s"
 OLD_RELEASE, NEW_RELEASE = "v1.34.3+standin", "v1.34.3+standin2"

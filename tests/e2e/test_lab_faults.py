@@ -71,12 +71,14 @@ class LabFaultSuite(FaultSuite):
 
     @pytest.fixture
     def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: inject_faults.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
+        return lambda: inject_faults.create_fault(
+            Injection(fault=self.kind, target=TARGET_NODE, after=0.0, duration=1.0), context
+        )
 
     @pytest.fixture
     def list_leftovers(self) -> Callable[[], str]:
         """Return a function that lists leftover revert notes."""
-        return lambda: " ".join(path.name for path in watchdog.note_path("").parent.glob("*"))
+        return lambda: " ".join(path.name for path in watchdog.note_file("").path.parent.glob("*"))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +126,13 @@ class TestDetach(LabFaultSuite):
 
 def test_lab_requires_a_local_watchdog(context: FaultContext, power: LabPower) -> None:
     """No other host can reach the local Docker engine."""
-    note = watchdog.RevertNote("a-note", context.cluster, "power-off", ProviderRevert("server-1"), TARGET_NODE)
+    note = watchdog.RevertNote(
+        name="a-note",
+        cluster=context.cluster,
+        fault="power-off",
+        original=ProviderRevert("server-1"),
+        watchdog=TARGET_NODE,
+    )
     assert "has to be local" in HostWatchdog(context.nodes[TARGET_NODE]).find_obstacle(note, power)
 
 

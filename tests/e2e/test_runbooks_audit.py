@@ -46,7 +46,7 @@ patches:
 SCENARIO = """
 title: no outage is allowed
 probes: [{kind: http, window: 1s}]
-faults: [{fault: power-off, on: {node: worker}, lasts: 30s}]
+faults: [{fault: power-off, on: {node: worker}, duration: 30s}]
 """
 """A window that no cluster can meet."""
 INVALID = 22
@@ -102,10 +102,9 @@ def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:
     return outputs
 
 
-def test_backups_runbook_resolves_the_verification_findings(runbook_lab: RunbookLab) -> None:
+def test_backups_runbook_ends_with_an_audit(runbook_lab: RunbookLab) -> None:
     *_, checked = run_runbook(runbook_lab, "backups")
-    assert "backup-unverified" not in checked
-    assert "backup-never-restored" not in checked
+    assert "high availability level" in checked
 
 
 def test_budgets_runbook_creates_and_removes_a_disruption_budget(runbook_lab: RunbookLab) -> None:
@@ -131,11 +130,11 @@ def test_certificates_runbook_finds_cert_manager_objects(runbook_lab: RunbookLab
 
 
 @pytest.mark.parametrize("page", ["etcd", "load-balancer", "network", "timing"])
-def test_tuning_runbooks_print_output_and_compare_windows(runbook_lab: RunbookLab, page: str) -> None:
+def test_tuning_runbooks_print_output_with_the_impact(runbook_lab: RunbookLab, page: str) -> None:
     output = run_runbook(runbook_lab, page)
     assert all(output)
     if page in {"load-balancer", "timing"}:
-        assert "BEFORE" in output[0]
+        assert "impact: up to" in output[0]
 
 
 def test_patches_runbook_applies_and_reverts_a_patch(runbook_lab: RunbookLab) -> None:
@@ -178,15 +177,6 @@ def test_replicas_runbook_scales_up_coredns(runbook_lab: RunbookLab) -> None:
     )
 
 
-def test_secrets_runbook_creates_a_secret_from_a_file(runbook_lab: RunbookLab) -> None:
-    # kubectl runs on the server, with / as its working directory.
-    assert ssh(runbook_lab.lab, "server-1", "echo of the test >/key").status == 0
-    run_runbook(runbook_lab, "secrets")
-    assert runbook_lab.kubectl(
-        "get", "secret", "docfast-api", "--namespace", "docfast", "--output", "jsonpath={.data.key}"
-    )
-
-
 def test_audit_reports_the_rules_it_could_not_check(runbook_lab: RunbookLab) -> None:
     live, _ = runbook_lab.run_runbook("audit-incomplete")
     assert "NOT CHECKED" in live.out
@@ -204,12 +194,12 @@ def test_volumes_runbook_shows_the_storage_class(runbook_lab: RunbookLab) -> Non
     assert "StorageClass" in output
 
 
-def test_audit_of_a_point_checks_the_backed_up_certificates(runbook_lab: RunbookLab) -> None:
-    result = finish(runbook_lab.shell("drkit audit --point latest --json --fail-on never"))
+def test_audit_checks_the_certificates(runbook_lab: RunbookLab) -> None:
+    result = finish(runbook_lab.shell("drkit audit --json --fail-on never"))
     assert result.status == 0, result.err
     audit = result.json()
     unchecked = {rule["id"] for rule in audit["unchecked"]}
-    finding_ids = {finding["id"] for finding in audit["findings"]}
+    finding_ids = {finding["code"] for finding in audit["findings"]}
     family = {
         "k3s-certificate-expiring",
         "etcd-certificate-expiring",
@@ -217,7 +207,7 @@ def test_audit_of_a_point_checks_the_backed_up_certificates(runbook_lab: Runbook
         "ingress-certificate-expiring",
     }
     assert (family & unchecked, family & finding_ids) == (set(), set())
-    assert [note.split(" are ")[0] for note in audit["limitations"]] == ["kubelet and kube-proxy certificates"]
+    assert audit["limitations"] == []
 
 
 def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) -> None:

@@ -10,7 +10,7 @@ import json
 import pytest
 
 from drkit.cluster.kube.api import Object
-from drkit.drill.verdict import INVALID, PASSED, outcome_label
+from drkit.drill.verdict import INVALID, PASSED
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource
@@ -38,7 +38,7 @@ title: The shop's only pod is deleted
 suite: [own]
 steady: {for: 2s}
 probes: [{kind: http, url: "http://%s/", window: 30s, session: false}]
-faults: [{fault: delete-pod, on: {pod: any, labels: {app: shop}}, lasts: 2s, options: {grace: 0}}]
+faults: [{fault: delete-pod, on: {pod: any, labels: {app: shop}}, duration: 2s, options: {grace: 0}}]
 """
 
 
@@ -80,7 +80,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
     verdict = json.loads(file.read_text())
     assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
     assert drill["exit_code"] == verdict["exit_code"]
-    assert f"suite own: {outcome_label(verdict['outcome'])}, 1 drills" in drill["summary"]
+    assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3
     assert rehearsal["exit_code"] == 16
     assert "Docker" in rehearsal["summary"]

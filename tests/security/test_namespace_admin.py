@@ -17,6 +17,7 @@ from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
+from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.check_runner import run_check
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
@@ -25,7 +26,7 @@ from drkit.common.findings import Finding
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.sources.kinds import database_kinds, find_kind
-from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
+from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_claims
 from drkit.vault.borg import open_vaults

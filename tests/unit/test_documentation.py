@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from bench import drill_table, prediction_table
+from bench import drill_table
 from bench.drill_results import load_runs
 from drkit.cli.main import app
 from drkit.common.config.loader import parse_config
@@ -75,7 +75,6 @@ def test_entry_pages_stay_short(path: str) -> None:
     assert len(document(path).text.splitlines()) <= 150
 
 
-def test_drill_tables_show_the_recorded_results() -> None:
-    """To update them, run ``python -m bench.drill_table`` and ``python -m bench.prediction_table``."""
-    for table in (drill_table, prediction_table):
-        assert "\n".join(table.rows(load_runs().values())) in document("docs/drill-results.md").text
+def test_drill_table_shows_the_recorded_results() -> None:
+    """To update it, run ``python -m bench.drill_table``."""
+    assert "\n".join(drill_table.rows(load_runs().values())) in document("docs/drill-results.md").text

@@ -5,23 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit import outage_model
-from drkit.audit.audit_snapshot import BALANCER, PROVIDER, is_server
+from drkit.audit.audit_snapshot import BALANCER, PROVIDER, AuditSnapshot, BalancerCheck
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
     LOW,
     MEDIUM,
+    AuditFinding,
     AuditRule,
-    Finding,
     Fix,
-    RuleInput,
-    active_workloads,
-    is_schedulable_server,
     runbook_path,
     shell_command,
 )
-from drkit.audit.settings.timing_model import HealthCheckTiming
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.providers.hetzner.project import resource_addresses
@@ -31,34 +26,34 @@ _MAX_DETECTION_SECONDS: Final = 15.0
 _MAX_TTL: Final = 300.0
 
 
-def _checks_by_balancer(context: RuleInput) -> dict[str, list[HealthCheckTiming]]:
-    by_name: dict[str, list[HealthCheckTiming]] = {}
-    for check in context.settings.checks:
+def _checks_by_balancer(snapshot: AuditSnapshot) -> dict[str, list[BalancerCheck]]:
+    by_name: dict[str, list[BalancerCheck]] = {}
+    for check in snapshot.balancer_checks:
         by_name.setdefault(check.balancer, []).append(check)
     return by_name
 
 
-def _ingress_checks(context: RuleInput) -> dict[str, list[HealthCheckTiming]]:
+def _ingress_checks(snapshot: AuditSnapshot) -> dict[str, list[BalancerCheck]]:
     """Leave out Kubernetes API services, which have other targets and no PROXY protocol."""
-    api_ports = {API_PORT, *context.api_ports.values()} - {80, 443}
+    api_ports = {API_PORT, *snapshot.api_ports.values()} - {80, 443}
     by_name = {
         name: [check for check in checks if check.destination not in api_ports]
-        for name, checks in _checks_by_balancer(context).items()
+        for name, checks in _checks_by_balancer(snapshot).items()
     }
     return {name: checks for name, checks in by_name.items() if checks}
 
 
-def _check_slow_detection(context: RuleInput) -> Iterator[Finding]:
-    for name, checks in _checks_by_balancer(context).items():
-        slow = [check for check in checks if outage_model.unresponsive_target_time(check).high > _MAX_DETECTION_SECONDS]
+def _check_slow_detection(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for name, checks in _checks_by_balancer(snapshot).items():
+        slow = [check for check in checks if check.seconds_to_fail > _MAX_DETECTION_SECONDS]
         if slow:
-            worst = max(outage_model.unresponsive_target_time(check).high for check in slow)
+            worst = max(check.seconds_to_fail for check in slow)
             options = ("--health-check-interval", "3s", "--health-check-timeout", "1s", "--health-check-retries", 3)
             commands = tuple(_update_service_command(name, check.port, *options) for check in slow)
-            yield Finding(
-                f"load balancer {name}",
-                f"an unresponsive node keeps receiving requests for up to {worst:.0f} s",
-                Fix("check every 3 s, with a timeout of 1 s and 3 retries", commands=commands),
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"an unresponsive node keeps receiving requests for up to {worst:.0f} s",
+                fix=Fix("check every 3 s, with a timeout of 1 s and 3 retries", commands=commands),
                 seconds=worst,
             )
 
@@ -67,17 +62,19 @@ def _update_service_command(balancer: str, port: int, *options: object) -> str:
     return shell_command("hcloud", "load-balancer", "update-service", "--listen-port", port, *options, balancer)
 
 
-def _ingress_nodes(context: RuleInput) -> set[str]:
-    return {node for workload in active_workloads(context) if workload.role == "ingress" for node in workload.nodes}
+def _ingress_nodes(snapshot: AuditSnapshot) -> set[str]:
+    return {
+        node for workload in snapshot.active_workloads if workload.is_ingress for node in snapshot.nodes_of(workload)
+    }
 
 
-def _target_commands(context: RuleInput, balancer: str, node: str, verb: str) -> tuple[str, ...]:
+def _target_commands(snapshot: AuditSnapshot, balancer: str, node: str, verb: str) -> tuple[str, ...]:
     """Return the command that adds or removes a target; empty if the provider has no such server."""
-    if not any(fields.text(resource, "name") == node for resource in context.snapshot.hetzner_resources("servers")):
+    if not any(fields.text(resource, "name") == node for resource in snapshot.hetzner_resources("servers")):
         return ()
     matching = [
         resource
-        for resource in context.snapshot.hetzner_resources("load_balancers")
+        for resource in snapshot.hetzner_resources("load_balancers")
         if fields.text(resource, "name") == balancer
     ]
     use_private_ip = any(fields.items(resource, "private_net") for resource in matching) and verb == "add-target"
@@ -85,83 +82,79 @@ def _target_commands(context: RuleInput, balancer: str, node: str, verb: str) ->
     return (shell_command("hcloud", "load-balancer", verb, "--server", node, *options, balancer),)
 
 
-def _check_single_target(context: RuleInput) -> Iterator[Finding]:
-    for name, checks in _ingress_checks(context).items():
+def _check_single_target(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for name, checks in _ingress_checks(snapshot).items():
         if len(checks[0].targets) < 2:  # noqa: PLR2004 - the minimum for redundancy
             target = checks[0].targets[0] if checks[0].targets else "none"
-            yield Finding(
-                f"load balancer {name}",
-                f"fewer than two targets ({target}): one node failure takes all sites offline",
-                Fix(
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"fewer than two targets ({target}): one node failure takes all sites offline",
+                fix=Fix(
                     "add every node that the ingress runs on as a target",
                     commands=tuple(
                         line
-                        for node in sorted(_ingress_nodes(context) - set(checks[0].targets))
-                        for line in _target_commands(context, name, node, "add-target")
+                        for node in sorted(_ingress_nodes(snapshot) - set(checks[0].targets))
+                        for line in _target_commands(snapshot, name, node, "add-target")
                     ),
                 ),
                 lasting=True,
             )
 
 
-def _uses_node_ports(context: RuleInput, checks: list[HealthCheckTiming]) -> bool:
+def _uses_node_ports(snapshot: AuditSnapshot, checks: list[BalancerCheck]) -> bool:
     """Return whether all destinations are node ports, which every node forwards to the ingress.
 
     Nodes do not forward with ``externalTrafficPolicy: Local`` (kubernetes.io/docs/reference/networking/virtual-ips).
     """
     ports = {
-        fields.number(port, "nodePort")
-        for service in context.snapshot.objects("services")
-        if fields.text(service, "spec", "externalTrafficPolicy") != "Local"
-        for port in fields.items(service, "spec", "ports")
+        port.node_port
+        for service in snapshot.services
+        if service.external_traffic_policy != "Local"
+        for port in service.ports
     }
     return all(check.destination in ports for check in checks)
 
 
-def _check_targets(context: RuleInput) -> Iterator[Finding]:
-    ingress_nodes = _ingress_nodes(context)
+def _check_targets(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    ingress_nodes = _ingress_nodes(snapshot)
     # The bundled ingress also runs on tainted servers. Sending traffic there would defeat the taint.
-    tainted_servers = {
-        fields.name(node)
-        for node in context.snapshot.objects("nodes")
-        if is_server(node) and not is_schedulable_server(node)
-    }
-    for name, checks in _ingress_checks(context).items() if ingress_nodes else ():
-        if _uses_node_ports(context, checks):
+    tainted_servers = {node.name for node in snapshot.servers if not node.accepts_workloads}
+    for name, checks in _ingress_checks(snapshot).items() if ingress_nodes else ():
+        if _uses_node_ports(snapshot, checks):
             continue
         targets = set(checks[0].targets)
         for node in sorted(ingress_nodes - targets - tainted_servers):
-            yield Finding(
-                f"load balancer {name}",
-                f"the ingress runs on {node}, which is not a target: its capacity is unused",
-                Fix(
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"the ingress runs on {node}, which is not a target: its capacity is unused",
+                fix=Fix(
                     f"add {node} as a target, or select targets by label",
-                    commands=_target_commands(context, name, node, "add-target"),
+                    commands=_target_commands(snapshot, name, node, "add-target"),
                 ),
                 lasting=True,
             )
         for node in sorted(targets - ingress_nodes):
-            yield Finding(
-                f"load balancer {name}",
-                f"target {node} runs no ingress: requests to it fail unless they are forwarded",
-                Fix(
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"target {node} runs no ingress: requests to it fail unless they are forwarded",
+                fix=Fix(
                     f"remove {node} from the targets, or run the ingress there",
-                    commands=_target_commands(context, name, node, "remove-target"),
+                    commands=_target_commands(snapshot, name, node, "remove-target"),
                 ),
                 lasting=True,
             )
 
 
-def _check_proxy_protocol(context: RuleInput) -> Iterator[Finding]:
-    accepted = _ingress_accepts_proxy(context)
-    for name, checks in _ingress_checks(context).items():
+def _check_proxy_protocol(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    accepted = _ingress_accepts_proxy(snapshot)
+    for name, checks in _ingress_checks(snapshot).items():
         proxy_ports = [check.port for check in checks if check.proxy]
         if proxy_ports and not accepted:
-            yield Finding(
-                f"load balancer {name}",
-                f"PROXY protocol is enabled on {', '.join(map(str, proxy_ports))}, but the ingress does not expect it: "
-                "every request is refused",
-                Fix(
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"PROXY protocol is enabled on {', '.join(map(str, proxy_ports))},"
+                " but the ingress does not expect it: every request is refused",
+                fix=Fix(
                     "disable it with these commands, or enable it in the ingress: for Traefik, set "
                     "ports.websecure.proxyProtocol.trustedIPs",
                     commands=tuple(
@@ -171,11 +164,12 @@ def _check_proxy_protocol(context: RuleInput) -> Iterator[Finding]:
                 lasting=True,
             )
         plain_ports = [check.port for check in checks if not check.proxy]
-        if plain_ports and _ingress_requires_proxy(context):
-            yield Finding(
-                f"load balancer {name}",
-                f"the ingress requires PROXY protocol, but it is disabled on {', '.join(map(str, plain_ports))}",
-                Fix(
+        if plain_ports and _ingress_requires_proxy(snapshot):
+            yield AuditFinding(
+                subject=f"load balancer {name}",
+                message=f"the ingress requires PROXY protocol,"
+                f" but it is disabled on {', '.join(map(str, plain_ports))}",
+                fix=Fix(
                     "enable it with these commands, or disable it in the ingress",
                     commands=tuple(
                         _update_service_command(name, port, "--proxy-protocol=true") for port in plain_ports
@@ -185,57 +179,45 @@ def _check_proxy_protocol(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _ingress_accepts_proxy(context: RuleInput) -> bool:
-    for workload in active_workloads(context):
-        args = [
-            arg
-            for container in fields.items(workload.spec, "containers")
-            for key in ("args", "command")
-            for arg in fields.items(container, key)
-        ]
-        if workload.role == "ingress" and any("proxyprotocol" in str(arg).lower() for arg in args):
-            return True
-    charts = context.snapshot.objects("helmchartconfigs.helm.cattle.io")
-    return _ingress_requires_proxy(context) or any(
-        "proxyprotocol" in fields.text(chart, "spec", "valuesContent").lower() for chart in charts
-    )
+def _ingress_accepts_proxy(snapshot: AuditSnapshot) -> bool:
+    settings = [chart.values for chart in snapshot.chart_configs]
+    for workload in snapshot.active_workloads:
+        if workload.is_ingress:
+            settings += [arg for container in workload.containers for arg in (*container.command, *container.args)]
+    return _ingress_requires_proxy(snapshot) or any("proxyprotocol" in text.lower() for text in settings)
 
 
-def _ingress_requires_proxy(context: RuleInput) -> bool:
+def _ingress_requires_proxy(snapshot: AuditSnapshot) -> bool:
     """Detect ``use-proxy-protocol``, which makes ingress-nginx reject plain connections."""
-    return any(
-        fields.text(config_map, "data", "use-proxy-protocol") == "true"
-        for config_map in context.snapshot.objects("configmaps")
-    )
+    return any(config_map.data.get("use-proxy-protocol") == "true" for config_map in snapshot.config_maps)
 
 
-def _ingress_balancers(context: RuleInput) -> list[dict[str, Any]]:
-    names = _ingress_checks(context)
+def _ingress_balancers(snapshot: AuditSnapshot) -> list[dict[str, Any]]:
+    names = _ingress_checks(snapshot)
     return [
-        balancer
-        for balancer in context.snapshot.hetzner_resources("load_balancers")
-        if fields.text(balancer, "name") in names
+        balancer for balancer in snapshot.hetzner_resources("load_balancers") if fields.text(balancer, "name") in names
     ]
 
 
-def _check_dns_records(context: RuleInput) -> Iterator[Finding]:
+def _check_dns_records(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     balancer_addresses = {
-        address for balancer in _ingress_balancers(context) for address in resource_addresses(balancer)
+        address for balancer in _ingress_balancers(snapshot) for address in resource_addresses(balancer)
     }
     if not balancer_addresses:
         return
-    for host in sorted({route.host for route in context.settings.routes if route.host}):
-        records = _records_for_host(context, host)
+    for host in sorted({route.host for route in snapshot.routes() if route.host}):
+        records = _records_for_host(snapshot, host)
         values = {value for _, rrset in records for value in _record_values(rrset)}
         bypassing = sorted(values - balancer_addresses)
         if bypassing:
-            yield Finding(
-                f"name {host}",
-                f"resolves to {', '.join(bypassing)}, which is not a load balancer: requests fail when that node does",
-                Fix(
+            yield AuditFinding(
+                subject=f"name {host}",
+                message=f"resolves to {', '.join(bypassing)}, which is not a load balancer:"
+                " requests fail when that node does",
+                fix=Fix(
                     "point the name only at the load balancer's addresses",
                     commands=tuple(
-                        _repoint_command(context, zone, rrset)
+                        _repoint_command(snapshot, zone, rrset)
                         for zone, rrset in records
                         if _record_values(rrset) - balancer_addresses
                     ),
@@ -244,10 +226,10 @@ def _check_dns_records(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _repoint_command(context: RuleInput, zone: str, rrset: Any) -> str:
+def _repoint_command(snapshot: AuditSnapshot, zone: str, rrset: Any) -> str:
     """Point a name at the load balancer that it already uses, or else at the first ingress load balancer."""
     kind = fields.text(rrset, "type")
-    balancers = _ingress_balancers(context)
+    balancers = _ingress_balancers(snapshot)
     family = "ipv4" if kind == "A" else "ipv6"
     selected = next(
         (balancer for balancer in balancers if resource_addresses(balancer) & _record_values(rrset)), balancers[0]
@@ -263,17 +245,17 @@ def _record_values(rrset: Any) -> set[str]:
     return {fields.text(record, "value") for record in fields.items(rrset, "records")}
 
 
-def _address_rrsets(context: RuleInput) -> Iterator[tuple[dict[str, Any], Any]]:
-    for zone in context.snapshot.hetzner_resources("zones"):
+def _address_rrsets(snapshot: AuditSnapshot) -> Iterator[tuple[dict[str, Any], Any]]:
+    for zone in snapshot.hetzner_resources("zones"):
         for rrset in fields.items(zone, "rrsets"):
             if fields.text(rrset, "type") in {"A", "AAAA"}:
                 yield zone, rrset
 
 
-def _records_for_host(context: RuleInput, host: str) -> list[tuple[str, Any]]:
+def _records_for_host(snapshot: AuditSnapshot, host: str) -> list[tuple[str, Any]]:
     """Return a host's record sets with their zone names, falling back to a wildcard."""
     by_name: dict[str, list[tuple[str, Any]]] = {}
-    for zone, rrset in _address_rrsets(context):
+    for zone, rrset in _address_rrsets(snapshot):
         zone_name, name = fields.text(zone, "name"), fields.text(rrset, "name")
         fqdn = zone_name if name == "@" else f"{name}.{zone_name}"
         if _record_values(rrset):
@@ -281,28 +263,23 @@ def _records_for_host(context: RuleInput, host: str) -> list[tuple[str, Any]]:
     return by_name.get(host) or by_name.get(f"*.{host.partition('.')[2]}", [])
 
 
-def _check_dns_ttl(context: RuleInput) -> Iterator[Finding]:
-    ttl = context.settings.dns_ttl
-    if ttl is not None and ttl.value > _MAX_TTL:
-        yield Finding(
-            ttl.origin,
-            f"cached for up to {ttl.value:.0f} s: after a cutover, users reach the old cluster for that long",
-            Fix("set a TTL of 300 s or less", commands=tuple(_lower_ttl_commands(context))),
-            seconds=ttl.value,
-        )
-
-
-def _lower_ttl_commands(context: RuleInput) -> Iterator[str]:
-    balancer_addresses = {
-        address
-        for balancer in context.snapshot.hetzner_resources("load_balancers")
-        for address in resource_addresses(balancer)
-    }
-    for zone, rrset in _address_rrsets(context):
+def _check_dns_ttl(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    balancers = snapshot.hetzner_resources("load_balancers")
+    addresses = {address for balancer in balancers for address in resource_addresses(balancer)}
+    ttls = {}
+    for zone, rrset in _address_rrsets(snapshot):
         ttl = fields.number(rrset, "ttl") or fields.number(zone, "ttl") or 0.0
-        if ttl > _MAX_TTL and _record_values(rrset) & balancer_addresses:
-            record_args = (fields.text(zone, "name"), fields.text(rrset, "name"), fields.text(rrset, "type"))
-            yield shell_command("hcloud", "zone", "rrset", "change-ttl", "--ttl", int(_MAX_TTL), *record_args)
+        if ttl > _MAX_TTL and _record_values(rrset) & addresses:
+            ttls[fields.text(zone, "name"), fields.text(rrset, "name"), fields.text(rrset, "type")] = ttl
+    if ttls:
+        (zone_name, name, kind), longest = max(ttls.items(), key=lambda item: item[1])
+        change_ttl = ("hcloud", "zone", "rrset", "change-ttl", "--ttl", int(_MAX_TTL))
+        yield AuditFinding(
+            subject=f"{kind} record {f'{name}.{zone_name}'.removeprefix('@.')}",
+            message=f"cached for up to {longest:.0f} s: after a cutover, users reach the old cluster for that long",
+            fix=Fix("set a TTL of 300 s or less", commands=tuple(shell_command(*change_ttl, *key) for key in ttls)),
+            seconds=longest,
+        )
 
 
 RULES: Final = (

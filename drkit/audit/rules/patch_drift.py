@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from drkit.audit.audit_snapshot import PATCHES
-from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
+from drkit.audit.audit_snapshot import PATCHES, AuditSnapshot
+from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, runbook_path
 from drkit.cluster.declared_patches import CONFLICT, REFUSED, PatchResult, select_drifted
 from drkit.cluster.kube.object_diff import ADDED
 from drkit.common.text_format import join_truncated
@@ -16,15 +16,17 @@ _MAX_FIELDS_SHOWN: Final = 3
 _APPLY_COMMANDS: Final = ("drkit harden --plan", "drkit harden")
 
 
-def _check_drift(context: RuleInput) -> Iterator[Finding]:
-    for result in select_drifted(context.snapshot.patches):
+def _check_drift(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for result in select_drifted(snapshot.patches):
         if result.state != REFUSED:
             advice = "apply the patches; the plan shows each field"
             if result.state == CONFLICT:
                 advice = (
                     f"{result.owners}: check this field manager, then set take_over: true in patches[{result.number}]"
                 )
-            yield Finding(result.subject, _describe_drift(result), Fix(advice, commands=_APPLY_COMMANDS))
+            yield AuditFinding(
+                subject=result.subject, message=_describe_drift(result), fix=Fix(advice, commands=_APPLY_COMMANDS)
+            )
 
 
 def _describe_drift(result: PatchResult) -> str:
@@ -33,13 +35,15 @@ def _describe_drift(result: PatchResult) -> str:
     return f"differs from the declared patch: {join_truncated(result.fields, _MAX_FIELDS_SHOWN)}"
 
 
-def _check_refused(context: RuleInput) -> Iterator[Finding]:
-    for result in select_drifted(context.snapshot.patches):
+def _check_refused(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for result in select_drifted(snapshot.patches):
         if result.state == REFUSED:
-            yield Finding(
-                result.subject,
-                f"patches[{result.number}] cannot be applied: {result.reason}",
-                Fix(f"correct patches[{result.number}] in drkit.yaml, then check the plan", commands=_APPLY_COMMANDS),
+            yield AuditFinding(
+                subject=result.subject,
+                message=f"patches[{result.number}] cannot be applied: {result.reason}",
+                fix=Fix(
+                    f"correct patches[{result.number}] in drkit.yaml, then check the plan", commands=_APPLY_COMMANDS
+                ),
             )
 
 

@@ -7,33 +7,28 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.node_loss_timing import replacement_seconds, startup_seconds
+from drkit.audit.rules.postgres_availability import is_operator
 from drkit.audit.rules.rule import (
-    CNPG_API_VERSION,
     CRITICAL,
     HIGH,
-    HOSTNAME_LABEL,
     LOW,
     MEDIUM,
+    AuditFinding,
     AuditRule,
-    Finding,
     Fix,
-    RuleInput,
-    WorkloadObject,
-    active_workloads,
-    count_schedulable_nodes,
-    is_schedulable_server,
-    object_patch,
-    pooler_replacement_seconds,
-    replacement_seconds,
+    pod_fix,
     runbook_path,
     shell_command,
-    spread_constraint,
-    startup_seconds,
+    spec_fix,
 )
-from drkit.audit.settings.kubernetes_timing import WORKLOAD_KINDS
 from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.views.pod_view import BudgetView
+from drkit.cluster.views.postgres_views import PoolerView
+from drkit.cluster.views.view import LabelSelector
+from drkit.cluster.views.workload_views import DaemonSetView, WorkloadView
 
 _REPLICA_RUNBOOK: Final = runbook_path("replicas")
 _STATEFUL_ADVICE: Final = (
@@ -45,41 +40,70 @@ _STATEFUL_ADVICE: Final = (
 _TAINT: Final = "node-role.kubernetes.io/control-plane=true:NoSchedule"
 _PLACEMENT_RUNBOOK: Final = runbook_path("placement")
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-_TOPOLOGIES: Final = frozenset({HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
+_HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
+_TOPOLOGIES: Final = frozenset({_HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
 
 
 _BUDGET_RUNBOOK: Final = runbook_path("budgets")
 
 
-def _make_single_replica_check(role: str, replicas: int, consequence: str) -> Callable[[RuleInput], Iterator[Finding]]:
-    def check(context: RuleInput) -> Iterator[Finding]:
-        for workload in active_workloads(context, "Deployment", "StatefulSet"):
-            if workload.role == role and workload.replicas == 1:
-                fix = workload.patch_fix(
+def _scalable_workloads(snapshot: AuditSnapshot) -> list[WorkloadView]:
+    return [workload for workload in snapshot.active_workloads if not isinstance(workload, DaemonSetView)]
+
+
+def _role(workload: WorkloadView) -> str:
+    """Return ``dns``, ``operator`` or ``ingress`` if the entire cluster depends on the workload."""
+    if workload.is_dns:
+        return "dns"
+    if is_operator(workload):
+        return "operator"
+    return "ingress" if workload.is_ingress else ""
+
+
+def _can_spread(snapshot: AuditSnapshot) -> bool:
+    return sum(node.accepts_workloads for node in snapshot.nodes) > 1
+
+
+def _spread_patch(workload: WorkloadView) -> dict[str, Any]:
+    constraint = {
+        "maxSkew": 1,
+        "topologyKey": _HOSTNAME_LABEL,
+        "whenUnsatisfiable": "ScheduleAnyway",
+        "labelSelector": {"matchLabels": workload.selector_labels},
+    }
+    return {"topologySpreadConstraints": [constraint]}
+
+
+def _make_single_replica_check(
+    role: str, replicas: int, consequence: str
+) -> Callable[[AuditSnapshot], Iterator[AuditFinding]]:
+    def check(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+        for workload in _scalable_workloads(snapshot):
+            if _role(workload) == role and workload.replicas == 1:
+                fix = pod_fix(
+                    workload,
                     f"run {replicas} replicas on different nodes",
-                    spread_constraint(workload.selector_labels),
+                    _spread_patch(workload),
                     replicas=replicas,
                 )
-                yield Finding(
-                    str(workload),
-                    f"one replica: when its node is lost, {consequence}",
-                    Fix(_STATEFUL_ADVICE) if workload.claims_volumes else fix,
-                    seconds=replacement_seconds(context, workload),
+                yield AuditFinding(
+                    subject=workload.subject,
+                    message=f"one replica: when its node is lost, {consequence}",
+                    fix=Fix(_STATEFUL_ADVICE) if workload.claims else fix,
+                    seconds=replacement_seconds(snapshot, workload),
                 )
 
     return check
 
 
-def _check_single_pooler(context: RuleInput) -> Iterator[Finding]:
-    for pooler in context.snapshot.objects("poolers.postgresql.cnpg.io"):
-        namespace, name = fields.namespace(pooler), fields.name(pooler)
-        if fields.number(pooler, "spec", "instances") in {None, 1.0}:
-            patch = object_patch(CNPG_API_VERSION, "Pooler", namespace, name, spec={"instances": 2})
-            yield Finding(
-                f"Pooler {namespace}/{name}",
-                "one instance: when its node is lost, no application reaches its database",
-                Fix("run 2 instances on different nodes", patch, "apply"),
-                seconds=pooler_replacement_seconds(context),
+def _check_single_pooler(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for pooler in snapshot.poolers:
+        if pooler.instances == 1:
+            yield AuditFinding(
+                subject=pooler.subject,
+                message="one instance: when its node is lost, no application reaches its database",
+                fix=spec_fix(pooler, "run 2 instances on different nodes", {"instances": 2}),
+                seconds=replacement_seconds(snapshot, pooler),
             )
 
 
@@ -116,129 +140,110 @@ REPLICA_RULES: Final = (
 )
 
 
-def _check_pods_on_one_node(context: RuleInput) -> Iterator[Finding]:
-    for workload in active_workloads(context, "Deployment", "StatefulSet"):
-        if len(workload.nodes) > 1 and len(set(workload.nodes)) == 1 and count_schedulable_nodes(context.snapshot) > 1:
-            patch = spread_constraint(workload.selector_labels)
-            fix = workload.patch_fix("add a spread constraint and restart the pods", patch)
-            resource = f"{workload.kind.lower()}/{workload.name}"
+def _check_pods_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for workload in _scalable_workloads(snapshot):
+        nodes = snapshot.nodes_of(workload)
+        if len(nodes) > 1 and len(set(nodes)) == 1 and _can_spread(snapshot):
+            patch = _spread_patch(workload)
+            fix = pod_fix(workload, "add a spread constraint and restart the pods", patch)
+            resource = f"{workload.resource.kind.lower()}/{workload.name}"
             restart = shell_command("kubectl", "rollout", "restart", resource, "--namespace", workload.namespace)
-            yield Finding(
-                str(workload),
-                f"all {len(workload.nodes)} pods are on {workload.nodes[0]}: one node failure stops them all",
-                replace(fix, commands=(restart,)),
-                seconds=replacement_seconds(context, workload),
+            yield AuditFinding(
+                subject=workload.subject,
+                message=f"all {len(nodes)} pods are on {nodes[0]}: one node failure stops them all",
+                fix=replace(fix, commands=(restart,)),
+                seconds=replacement_seconds(snapshot, workload),
             )
 
 
-def _check_spread(context: RuleInput) -> Iterator[Finding]:
-    for workload in active_workloads(context, "Deployment", "StatefulSet"):
-        if (
-            workload.replicas > 1
-            and not has_spread_constraint(workload.spec, workload.labels)
-            and count_schedulable_nodes(context.snapshot) > 1
-        ):
-            yield Finding(
-                str(workload),
-                f"no constraint keeps its {workload.replicas} pods on different nodes",
-                workload.patch_fix("spread the pods over nodes", spread_constraint(workload.selector_labels)),
-                seconds=replacement_seconds(context, workload),
+def _check_spread(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for workload in _scalable_workloads(snapshot):
+        if workload.replicas > 1 and not _is_spread(workload) and _can_spread(snapshot):
+            yield AuditFinding(
+                subject=workload.subject,
+                message=f"no constraint keeps its {workload.replicas} pods on different nodes",
+                fix=pod_fix(workload, "spread the pods over nodes", _spread_patch(workload)),
+                seconds=replacement_seconds(snapshot, workload),
             )
 
 
-def has_spread_constraint(spec: Any, labels: dict[str, str]) -> bool:
-    """Return whether a preferred or required constraint keeps pods with these labels on different nodes."""
-    spreads = fields.items(spec, "topologySpreadConstraints")
-    anti = fields.mapping(spec, "affinity", "podAntiAffinity")
-    terms = [
-        *fields.items(anti, _REQUIRED),
-        *(
-            fields.at(term, "podAffinityTerm")
-            for term in fields.items(anti, "preferredDuringSchedulingIgnoredDuringExecution")
-        ),
-    ]
+def _is_spread(workload: WorkloadView) -> bool:
+    """Return whether a preferred or required constraint keeps the pods on different nodes."""
+    preferred = filter(None, (term.pod_affinity_term for term in workload.preferred_apart))
     return any(
-        fields.text(term, "topologyKey") in _TOPOLOGIES
-        and fields.selector_matches(fields.mapping(term, "labelSelector"), labels)
-        for term in (*spreads, *terms)
+        term.topology_key in _TOPOLOGIES and (term.label_selector or LabelSelector()).matches(workload.pod_labels)
+        for term in (*workload.spread_constraints, *workload.required_apart, *preferred)
     )
 
 
-def _check_database_anti_affinity(context: RuleInput) -> Iterator[Finding]:
-    for cluster in context.snapshot.objects("clusters.postgresql.cnpg.io"):
-        affinity = fields.mapping(cluster, "spec", "affinity")
-        disabled = fields.at(affinity, "enablePodAntiAffinity") is False
-        if disabled and (fields.number(cluster, "spec", "instances") or 1) > 1:
-            namespace, name = fields.namespace(cluster), fields.name(cluster)
+def _check_database_anti_affinity(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for cluster in snapshot.postgres:
+        if cluster.instances > 1 and not cluster.anti_affinity:
             spec = {"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}}
-            patch = object_patch(CNPG_API_VERSION, "Cluster", namespace, name, spec=spec)
-            yield Finding(
-                f"Cluster {namespace}/{name}",
-                "instances may share a node: with local volumes, losing that node loses the data",
-                Fix("keep its instances on different nodes", patch, "apply"),
+            yield AuditFinding(
+                subject=cluster.subject,
+                message="instances may share a node: with local volumes, losing that node loses the data",
+                fix=spec_fix(cluster, "keep its instances on different nodes", spec),
                 data="everything since the last backup",
             )
 
 
-def _check_poolers_on_one_node(context: RuleInput) -> Iterator[Finding]:
-    for pooler in context.settings.poolers:
-        if len(pooler.nodes) > 1 and len(set(pooler.nodes)) == 1:
-            template = _pooler_template(context, pooler.namespace, pooler.name)
-            patch = object_patch(CNPG_API_VERSION, "Pooler", pooler.namespace, pooler.name, spec={"template": template})
-            yield Finding(
-                f"Pooler {pooler.namespace}/{pooler.name}",
-                f"all {len(pooler.nodes)} instances are on {pooler.nodes[0]}",
-                Fix("keep its instances on different nodes", patch, "apply"),
-                seconds=pooler_replacement_seconds(context),
+def _check_poolers_on_one_node(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for pooler in snapshot.poolers:
+        nodes = snapshot.nodes_of(pooler)
+        if len(nodes) > 1 and len(set(nodes)) == 1:
+            yield AuditFinding(
+                subject=pooler.subject,
+                message=f"all {len(nodes)} instances are on {nodes[0]}",
+                fix=spec_fix(pooler, "keep its instances on different nodes", {"template": _pooler_template(pooler)}),
+                seconds=replacement_seconds(snapshot, pooler),
             )
 
 
-def _pooler_template(context: RuleInput, namespace: str, name: str) -> dict[str, Any]:
+def _pooler_template(pooler: PoolerView) -> dict[str, Any]:
     """Return a Pooler template with required anti-affinity.
 
     A template must have containers, and a patch replaces the lists of containers and affinity terms entirely.
     """
-    poolers = context.snapshot.objects("poolers.postgresql.cnpg.io")
-    pooler = next((obj for obj in poolers if fields.qualified_name(obj) == f"{namespace}/{name}"), None)
-    spec = fields.mapping(pooler, "spec", "template", "spec")
-    term = {"topologyKey": HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: name}}}
+    spec = pooler.raw_pod_spec
+    term = {"topologyKey": _HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: pooler.name}}}
     terms = [existing for existing in fields.items(spec, "affinity", "podAntiAffinity", _REQUIRED) if existing != term]
     anti = {"podAntiAffinity": {_REQUIRED: [*terms, term]}}
     return {"spec": {"containers": fields.items(spec, "containers"), "affinity": anti}}
 
 
-def _check_workloads_on_servers(context: RuleInput) -> Iterator[Finding]:
-    agents = len(context.settings.agents)
-    for node in context.snapshot.objects("nodes"):
-        if agents > 1 and is_schedulable_server(node):
-            name = fields.name(node)
-            yield Finding(
-                f"Node {name}",
-                "runs both the control plane and workloads: a pod that exhausts memory takes the API down",
-                Fix(
+def _check_workloads_on_servers(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    agents = len(snapshot.agents)
+    for node in snapshot.servers:
+        if agents > 1 and node.accepts_workloads:
+            yield AuditFinding(
+                subject=node.subject,
+                message="runs both the control plane and workloads: a pod that exhausts memory takes the API down",
+                fix=Fix(
                     "taint the node now, and in the k3s configuration, which only applies when a node registers",
                     {"node-taint": [_TAINT]},
                     "k3s",
-                    (shell_command("kubectl", "taint", "nodes", name, _TAINT),),
+                    (shell_command("kubectl", "taint", "nodes", node.name, _TAINT),),
                 ),
             )
 
 
-def _check_dns_on_only_server(context: RuleInput) -> Iterator[Finding]:
+def _check_dns_on_only_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     """Check CoreDNS separately, because it tolerates the control-plane taint."""
-    servers = context.settings.servers
-    if len(servers) != 1 or not context.settings.agents:
+    servers = [node.name for node in snapshot.servers]
+    if len(servers) != 1 or not snapshot.agents:
         return
-    for workload in active_workloads(context, "Deployment"):
-        on_server = workload.nodes.count(servers[0])
-        if workload.role == "dns" and on_server:
-            yield Finding(
-                str(workload),
-                f"{on_server} of {len(workload.nodes)} pods on {servers[0]}, the only server: while it is down,"
+    for workload in _scalable_workloads(snapshot):
+        nodes = snapshot.nodes_of(workload) if workload.is_dns else []
+        if on_server := nodes.count(servers[0]):
+            yield AuditFinding(
+                subject=workload.subject,
+                message=f"{on_server} of {len(nodes)} pods on {servers[0]}, the only server: while it is down,"
                 " endpoints are not updated and that share of DNS lookups fails",
-                workload.patch_fix(
+                fix=pod_fix(
+                    workload,
                     "add a node affinity that keeps its pods on agents",
-                    {"affinity": {"nodeAffinity": _agent_only_affinity(workload.spec)}},
+                    {"affinity": {"nodeAffinity": _agent_only_affinity(workload.raw_pod_spec)}},
                 ),
                 lasting=True,
             )
@@ -249,7 +254,10 @@ def _agent_only_affinity(spec: dict[str, Any]) -> dict[str, Any]:
     required = fields.mapping(spec, "affinity", "nodeAffinity", _REQUIRED)
     terms = fields.items(required, "nodeSelectorTerms") or [{}]
     no_server = {"key": "node-role.kubernetes.io/control-plane", "operator": "DoesNotExist"}
-    extended = [{**term, "matchExpressions": [*fields.items(term, "matchExpressions"), no_server]} for term in terms]
+    extended = [
+        {**fields.mapping(term), "matchExpressions": [*fields.items(term, "matchExpressions"), no_server]}
+        for term in terms
+    ]
     return {_REQUIRED: {"nodeSelectorTerms": extended}}
 
 
@@ -281,79 +289,67 @@ PLACEMENT_RULES: Final = (
 )
 
 
-def _budget_fix(namespace: str, name: str, advice: str, spec: dict[str, object]) -> Fix:
-    return Fix(advice, object_patch("policy/v1", "PodDisruptionBudget", namespace, name, spec=spec), "apply")
-
-
-def _budget_covers(budget: Object, workload: WorkloadObject) -> bool:
-    selector = fields.at(budget, "spec", "selector")
-    # An empty selector matches all pods of the namespace; a missing selector matches none.
-    same_namespace = fields.namespace(budget) == workload.namespace
-    return same_namespace and isinstance(selector, dict) and fields.selector_matches(selector, workload.labels)
-
-
-def _check_missing_budget(context: RuleInput) -> Iterator[Finding]:
-    budgets = context.snapshot.objects("poddisruptionbudgets.policy")
-    for workload in active_workloads(context, "Deployment", "StatefulSet"):
-        if workload.replicas > 1 and not any(_budget_covers(budget, workload) for budget in budgets):
+def _check_missing_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    budgets = snapshot.budgets
+    for workload in _scalable_workloads(snapshot):
+        if workload.replicas > 1 and not any(
+            budget.covers(workload.namespace, workload.pod_labels) for budget in budgets
+        ):
             spec = {"maxUnavailable": 1, "selector": {"matchLabels": workload.selector_labels}}
-            yield Finding(
-                str(workload),
-                f"no disruption budget: draining nodes may evict all {workload.replicas} pods at once",
-                _budget_fix(workload.namespace, workload.name, "allow one eviction at a time", spec),
-                seconds=startup_seconds(context, workload),
+            yield AuditFinding(
+                subject=workload.subject,
+                message=f"no disruption budget: draining nodes may evict all {workload.replicas} pods at once",
+                fix=spec_fix(
+                    BudgetView(namespace=workload.namespace, name=workload.name), "allow one eviction at a time", spec
+                ),
+                seconds=startup_seconds(workload),
             )
 
 
-def _check_blocking_budget(context: RuleInput) -> Iterator[Finding]:
-    workloads = list(active_workloads(context))
-    for budget in context.snapshot.objects("poddisruptionbudgets.policy"):
-        covered = [workload for workload in workloads if _budget_covers(budget, workload)]
+def _check_blocking_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    workloads = snapshot.active_workloads
+    for budget in snapshot.budgets:
+        covered = [workload for workload in workloads if budget.covers(workload.namespace, workload.pod_labels)]
         replicas = sum(workload.replicas for workload in covered)
         if covered and not _allows_eviction(budget, replicas):
             spec = {"maxUnavailable": 1, "minAvailable": None}
-            yield Finding(
-                f"PodDisruptionBudget {fields.qualified_name(budget)}",
-                f"none of the {replicas} pods may be evicted: drains, including those of upgrades, never finish",
-                _budget_fix(fields.namespace(budget), fields.name(budget), "allow one eviction at a time", dict(spec)),
+            yield AuditFinding(
+                subject=budget.subject,
+                message=f"none of the {replicas} pods may be evicted:"
+                " drains, including those of upgrades, never finish",
+                fix=spec_fix(budget, "allow one eviction at a time", spec),
                 lasting=True,
             )
 
 
-def _allows_eviction(budget: Object, replicas: int) -> bool:
+def _allows_eviction(budget: BudgetView, replicas: int) -> bool:
     """Round percentages up, as Kubernetes does (kubernetes.io/docs/tasks/run-application/configure-pdb)."""
-    min_available = _resolve_count(fields.at(budget, "spec", "minAvailable"), replicas)
-    max_unavailable = _resolve_count(fields.at(budget, "spec", "maxUnavailable"), replicas)
+    min_available = _resolve_count(budget.min_available, replicas)
+    max_unavailable = _resolve_count(budget.max_unavailable, replicas)
     if max_unavailable is not None:
         return max_unavailable > 0
     return min_available is None or min_available < replicas
 
 
-def _resolve_count(value: object, total: int) -> int | None:
-    if isinstance(value, int) and not isinstance(value, bool):
+def _resolve_count(value: int | str | None, total: int) -> int | None:
+    if isinstance(value, int):
         return value
-    if isinstance(value, str) and value.endswith("%") and value[:-1].isdigit():
+    if isinstance(value, str) and value.endswith("%") and value[:-1].isdecimal():
         return math.ceil(int(value[:-1]) * total / 100)
     return None
 
 
-def _check_unused_budget(context: RuleInput) -> Iterator[Finding]:
-    templates = [
-        (fields.namespace(workload), fields.strings(workload, "spec", "template", "metadata", "labels"))
-        for kind in WORKLOAD_KINDS
-        for workload in context.snapshot.objects(kind)
-    ]
-    for budget in context.snapshot.objects("poddisruptionbudgets.policy"):
-        namespace, selector = fields.namespace(budget), fields.at(budget, "spec", "selector")
-        pods = [fields.labels(pod) for pod in context.snapshot.objects("pods") if fields.namespace(pod) == namespace]
-        # Include workloads that are temporarily scaled to zero.
-        pods += [labels for workload_namespace, labels in templates if workload_namespace == namespace]
-        if isinstance(selector, dict) and not any(fields.selector_matches(selector, labels) for labels in pods):
-            delete = ("kubectl", "delete", "poddisruptionbudget", fields.name(budget), "--namespace", namespace)
-            yield Finding(
-                f"PodDisruptionBudget {fields.qualified_name(budget)}",
-                "the selector matches no pods, so the budget protects nothing",
-                Fix("delete the budget, or correct its selector", commands=(shell_command(*delete),)),
+def _check_unused_budget(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    pods = [(pod.namespace, pod.labels) for pod in snapshot.pods]
+    # Include workloads that are temporarily scaled to zero.
+    pods += [(workload.namespace, workload.pod_labels) for workload in snapshot.workloads]
+    for budget in snapshot.budgets:
+        if budget.selector is not None and not any(budget.covers(namespace, labels) for namespace, labels in pods):
+            delete = ("kubectl", "delete", "poddisruptionbudget", budget.name, "--namespace", budget.namespace)
+            yield AuditFinding(
+                subject=budget.subject,
+                message="the selector matches no pods, so the budget protects nothing",
+                fix=Fix("delete the budget, or correct its selector", commands=(shell_command(*delete),)),
             )
 
 

@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit import outage_model
-from drkit.audit.audit_snapshot import DATASTORE, ETCD, PROVIDER, is_etcd_member, is_server
+from drkit.audit.audit_snapshot import DATASTORE, ETCD, PROVIDER, AuditSnapshot
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
     LOW,
     MEDIUM,
+    AuditFinding,
     AuditRule,
-    Finding,
     Fix,
-    RuleInput,
     runbook_path,
     shell_command,
 )
-from drkit.audit.settings.kubernetes_timing import read_k3s_args, read_server_version
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.views.node_view import INTERNAL_IP, NodeView
 from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import server_location
 
@@ -38,75 +35,75 @@ _QUOTA_WARNING_RATIO: Final = 0.75
 _MIN_IN_USE_RATIO: Final = 0.5
 _MIN_DEFRAGMENT_BYTES: Final = 100 * 1024 * 1024
 """Defragmentation blocks a member, which is not worth it for a smaller database."""
+_ELECTION_SECONDS: Final = 12
+"""Up to two election timeouts of 5 s (k3s: pkg/etcd/etcd.go), and the time for the API servers to reconnect."""
 _MIB: Final = 1024 * 1024
 _SUGGESTED_QUOTA_BYTES: Final = 4096 * _MIB
 _MULTICLOUD_OPTIONS: Final = ("vpn-auth", "vpn-auth-file", "flannel-external-ip")
 """k3s options for nodes that communicate over the internet (docs.k3s.io: distributed hybrid)."""
 
 
-def _join_config(context: RuleInput) -> dict[str, str]:
+def _join_config(snapshot: AuditSnapshot) -> dict[str, str]:
     """Return the k3s configuration with which a new server joins the cluster."""
-    for node in context.snapshot.objects("nodes"):
-        for address in fields.items(node, "status", "addresses"):
-            if is_server(node) and fields.has_condition(node, "Ready") and fields.text(address, "type") == "InternalIP":
-                endpoint = join_host_port(fields.text(address, "address"), k3s.node_supervisor_port(node))
-                token = f"<content of {_server_directory(context, fields.name(node))}/token>"
-                return {"server": f"https://{endpoint}", "token": token}
+    for node in snapshot.servers:
+        if node.ready and (addresses := node.addresses_of(INTERNAL_IP)):
+            endpoint = join_host_port(addresses[0], node.supervisor_port)
+            token = f"<content of {_server_directory(snapshot, node.name)}/token>"
+            return {"server": f"https://{endpoint}", "token": token}
     return {"server": "https://<a server>:<its API port>", "token": "<its server token>"}
 
 
-def _server_directory(context: RuleInput, node: str) -> str:
-    configured = list(fields.flag_values(read_k3s_args(context.snapshot).get(node, ()), "data-dir"))
+def _server_directory(snapshot: AuditSnapshot, name: str) -> str:
+    node = snapshot.node(name) or NodeView(name=name)
+    configured = list(fields.flag_values(snapshot.k3s_args(node), "data-dir"))
     return f"{configured[-1] if configured else k3s.DATA_DIRECTORY}/server"
 
 
-def _defragment_command(context: RuleInput, node: str) -> str:
-    tls = f"{_server_directory(context, node)}/tls/etcd"
+def _defragment_command(snapshot: AuditSnapshot, node: str) -> str:
+    tls = f"{_server_directory(snapshot, node)}/tls/etcd"
     return shell_command(
         *("etcdctl", "--endpoints", "https://127.0.0.1:2379", "--cacert", f"{tls}/server-ca.crt"),
         *("--cert", f"{tls}/client.crt", "--key", f"{tls}/client.key", "defrag"),
     )
 
 
-def _check_single_server(context: RuleInput) -> Iterator[Finding]:
-    if len(context.settings.servers) == 1:
-        yield Finding(
-            f"Node {context.settings.servers[0]}",
-            "the only server: while it is down, the API is unavailable and nothing is scheduled, replaced or promoted",
-            Fix(
+def _check_single_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if len(snapshot.servers) == 1:
+        yield AuditFinding(
+            subject=snapshot.servers[0].subject,
+            message="the only server: while it is down, the API is unavailable"
+            " and nothing is scheduled, replaced or promoted",
+            fix=Fix(
                 "add two servers that are configured to join this one; this requires embedded etcd "
                 "(cluster-init) or an external datastore",
-                _join_config(context),
+                _join_config(snapshot),
                 "k3s",
             ),
             lasting=True,
         )
 
 
-def _etcd_members(context: RuleInput) -> list[Object]:
-    return [node for node in context.snapshot.objects("nodes") if is_etcd_member(node)]
-
-
-def _check_even_members(context: RuleInput) -> Iterator[Finding]:
-    count = len(_etcd_members(context))
+def _check_even_members(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    count = len(snapshot.etcd_members)
     if count and count % 2 == 0:
-        yield Finding(
-            "etcd",
-            f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but fail more often",
-            Fix("add a server that is configured to join the others, or remove one", _join_config(context), "k3s"),
+        yield AuditFinding(
+            subject="etcd",
+            message=f"{count}"
+            f" members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but fail more often",
+            fix=Fix("add a server that is configured to join the others, or remove one", _join_config(snapshot), "k3s"),
             lasting=count == 2,  # noqa: PLR2004 - with two members, losing either stops the cluster
         )
 
 
-def _check_quorum_margin(context: RuleInput) -> Iterator[Finding]:
-    members = _etcd_members(context)
-    down = [fields.name(node) for node in members if not fields.has_condition(node, "Ready")]
+def _check_quorum_margin(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    members = snapshot.etcd_members
+    down = [node.name for node in members if not node.ready]
     majority = len(members) // 2 + 1
     if len(members) >= _MIN_HA_SERVERS and down and len(members) - len(down) <= majority:
-        yield Finding(
-            "etcd",
-            f"{', '.join(sorted(down))} is down: one more failure loses the quorum and stops the cluster",
-            Fix(
+        yield AuditFinding(
+            subject="etcd",
+            message=f"{', '.join(sorted(down))} is down: one more failure loses the quorum and stops the cluster",
+            fix=Fix(
                 "repair the node, or delete it and join a replacement server",
                 commands=tuple(shell_command("kubectl", "describe", "node", name) for name in sorted(down)),
             ),
@@ -114,55 +111,55 @@ def _check_quorum_margin(context: RuleInput) -> Iterator[Finding]:
         )
 
 
-def _check_node_readiness(context: RuleInput) -> Iterator[Finding]:
-    for node in context.snapshot.objects("nodes"):
-        if not fields.has_condition(node, "Ready"):
-            yield Finding(
-                f"Node {fields.name(node)}",
-                "not ready: its pods are unavailable or add load to the other nodes",
-                Fix(
-                    f"inspect the node and its log: journalctl --unit {'k3s' if is_server(node) else 'k3s-agent'}",
-                    commands=(shell_command("kubectl", "describe", "node", fields.name(node)),),
+def _check_node_readiness(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for node in snapshot.nodes:
+        if not node.ready:
+            yield AuditFinding(
+                subject=node.subject,
+                message="not ready: its pods are unavailable or add load to the other nodes",
+                fix=Fix(
+                    f"inspect the node and its log: journalctl --unit {'k3s' if node.is_server else 'k3s-agent'}",
+                    commands=(shell_command("kubectl", "describe", "node", node.name),),
                 ),
                 lasting=True,
             )
 
 
-def _node_location(context: RuleInput, node: Object) -> str:
+def _node_location(snapshot: AuditSnapshot, node: NodeView) -> str:
     """Return a node's location from the provider or the zone label; empty if unknown."""
-    for server in context.snapshot.hetzner_resources("servers"):
-        if fields.text(server, "name") == fields.name(node):
+    for server in snapshot.hetzner_resources("servers"):
+        if fields.text(server, "name") == node.name:
             return server_location(server)
-    return fields.labels(node).get(_ZONE_LABEL, "")
+    return node.labels.get(_ZONE_LABEL, "")
 
 
-def _check_single_location(context: RuleInput) -> Iterator[Finding]:
-    servers = [node for node in context.snapshot.objects("nodes") if is_server(node) or is_etcd_member(node)]
-    locations = {_node_location(context, node) for node in servers}
+def _check_single_location(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    servers = [node for node in snapshot.nodes if node.is_server or node.is_etcd_member]
+    locations = {_node_location(snapshot, node) for node in servers}
     if len(servers) >= _MIN_HA_SERVERS and len(locations) == 1 and locations != {""}:
-        yield Finding(
-            "control plane",
-            f"all {len(servers)} servers are in {locations.pop()}: an outage there stops the cluster",
-            Fix("spread the servers over the locations of one network zone; until then, keep a backup elsewhere"),
+        yield AuditFinding(
+            subject="control plane",
+            message=f"all {len(servers)} servers are in {locations.pop()}: an outage there stops the cluster",
+            fix=Fix("spread the servers over the locations of one network zone; until then, keep a backup elsewhere"),
             data="everything since the last backup, if the location is lost permanently",
         )
 
 
-def _check_shared_host(context: RuleInput) -> Iterator[Finding]:
+def _check_shared_host(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     servers = [
         server
-        for server in context.snapshot.hetzner_resources("servers")
-        if fields.text(server, "name") in context.settings.servers
+        for server in snapshot.hetzner_resources("servers")
+        if fields.text(server, "name") in {node.name for node in snapshot.servers}
     ]
     locations = [server_location(server) for server in servers]
     colocated = [server for server in servers if locations.count(server_location(server)) > 1]
     if len(servers) >= _MIN_HA_SERVERS and any(
         fields.number(server, "placement_group", "id") is None for server in colocated
     ):
-        yield Finding(
-            "control plane",
-            "servers without a placement group of type spread may run on one host and fail together",
-            Fix(
+        yield AuditFinding(
+            subject="control plane",
+            message="servers without a placement group of type spread may run on one host and fail together",
+            fix=Fix(
                 "add all servers to one placement group; this requires powering them off, so do one at a time "
                 "and wait until each is Ready again",
                 commands=(" && ".join(_placement_group_commands(colocated)),),
@@ -195,12 +192,12 @@ def _placement_group_commands(servers: list[dict[str, Any]]) -> Iterator[str]:
             yield shell_command("kubectl", "wait", "--for=condition=Ready", f"node/{name}", "--timeout=10m")
 
 
-def _check_sqlite(context: RuleInput) -> Iterator[Finding]:
-    if context.snapshot.datastore == "sqlite":
-        yield Finding(
-            "datastore",
-            "SQLite: k3s takes no snapshots of it, and no second server can join",
-            Fix(
+def _check_sqlite(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if snapshot.datastore == "sqlite":
+        yield AuditFinding(
+            subject="datastore",
+            message="SQLite: k3s takes no snapshots of it, and no second server can join",
+            fix=Fix(
                 "move to embedded etcd with cluster-init, or make sure that drkit's backups run",
                 {"cluster-init": True},
                 "k3s",
@@ -209,28 +206,26 @@ def _check_sqlite(context: RuleInput) -> Iterator[Finding]:
         )
 
 
-def _check_version_skew(context: RuleInput) -> Iterator[Finding]:
-    nodes = context.snapshot.objects("nodes")
-    lowest = fields.parse_version(read_server_version(nodes))
+def _check_version_skew(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    lowest = snapshot.server_version
     if lowest is None:
         return
-    for node in nodes:
-        version_text = fields.text(node, "status", "nodeInfo", "kubeletVersion")
-        version = fields.parse_version(version_text)
+    for node in snapshot.nodes:
+        version = fields.parse_version(node.version)
         if version is None:
             continue
         problem = ""
-        if is_server(node):
+        if node.is_server:
             problem = "more than one minor version ahead of another server" if version[1] - lowest[1] > 1 else ""
         elif version[:2] > lowest[:2]:
             problem = "newer than the API server"
         elif lowest[1] - version[1] > _MAX_KUBELET_SKEW:
             problem = "more than three minor versions behind the API server"
         if problem:
-            yield Finding(
-                f"Node {fields.name(node)}",
-                f"{version_text} is {problem}, which is v{lowest[0]}.{lowest[1]}",
-                Fix("upgrade servers first, one minor version at a time, then agents"),
+            yield AuditFinding(
+                subject=node.subject,
+                message=f"{node.version} is {problem}, which is v{lowest[0]}.{lowest[1]}",
+                fix=Fix("upgrade servers first, one minor version at a time, then agents"),
             )
 
 
@@ -250,13 +245,14 @@ SERVER_RULES: Final = (
 )
 
 
-def _check_quota(context: RuleInput) -> Iterator[Finding]:
-    for member in context.snapshot.etcd:
+def _check_quota(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for member in snapshot.etcd:
         if member.quota and member.size >= _QUOTA_WARNING_RATIO * member.quota:
-            yield Finding(
-                f"etcd of {member.node}",
-                f"{member.size // _MIB} of {member.quota // _MIB} MiB used: at the quota, etcd rejects all writes",
-                Fix(
+            yield AuditFinding(
+                subject=f"etcd of {member.node}",
+                message=f"{member.size // _MIB} of {member.quota // _MIB} MiB used:"
+                " at the quota, etcd rejects all writes",
+                fix=Fix(
                     "find what fills it, then defragment one member at a time; a larger quota only buys time",
                     {"etcd-arg": [f"quota-backend-bytes={max(_SUGGESTED_QUOTA_BYTES, 2 * member.quota)}"]},
                     "k3s",
@@ -265,39 +261,39 @@ def _check_quota(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _check_fragmentation(context: RuleInput) -> Iterator[Finding]:
-    for member in context.snapshot.etcd:
+def _check_fragmentation(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for member in snapshot.etcd:
         if member.size >= _MIN_DEFRAGMENT_BYTES and 0 < member.in_use < _MIN_IN_USE_RATIO * member.size:
-            yield Finding(
-                f"etcd of {member.node}",
-                f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use: the rest inflates snapshots",
-                Fix(
+            yield AuditFinding(
+                subject=f"etcd of {member.node}",
+                message=f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use:"
+                " the rest inflates snapshots",
+                fix=Fix(
                     f"defragment on {member.node}; do one member at a time, the leader last",
-                    commands=(_defragment_command(context, member.node),),
+                    commands=(_defragment_command(snapshot, member.node),),
                 ),
             )
 
 
-def _check_member_distance(context: RuleInput) -> Iterator[Finding]:
-    members = {fields.name(node) for node in context.snapshot.objects("nodes") if is_etcd_member(node)}
-    k3s_args = read_k3s_args(context.snapshot)
-    public = sorted(
-        name
-        for name in members
-        if any(arg.partition("=")[0].lstrip("-") in _MULTICLOUD_OPTIONS for arg in k3s_args.get(name, ()))
-    )
+def _check_member_distance(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    members = {node.name for node in snapshot.etcd_members}
+    public = [
+        node.name
+        for node in snapshot.etcd_members
+        if any(arg.partition("=")[0].lstrip("-") in _MULTICLOUD_OPTIONS for arg in snapshot.k3s_args(node))
+    ]
     zones = {
         fields.text(server, "location", "network_zone") or fields.text(server, "datacenter", "location", "network_zone")
-        for server in context.snapshot.hetzner_resources("servers")
+        for server in snapshot.hetzner_resources("servers")
         if fields.text(server, "name") in members
     } - {""}
     if len(members) > 1 and (public or len(zones) > 1):
         route = f"across {', '.join(sorted(zones))}" if len(zones) > 1 else f"over the internet ({', '.join(public)})"
-        yield Finding(
-            "etcd",
-            f"members communicate {route}: high latency causes repeated leader elections",
-            Fix("keep all members in one network zone, and run only agents elsewhere"),
-            seconds=outage_model.etcd_election_time(context.settings).high,
+        yield AuditFinding(
+            subject="etcd",
+            message=f"members communicate {route}: high latency causes repeated leader elections",
+            fix=Fix("keep all members in one network zone, and run only agents elsewhere"),
+            seconds=_ELECTION_SECONDS,
         )
 
 

@@ -8,22 +8,18 @@ import socket
 import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from drkit.cluster.k3s import API_PORT, node_api_port
 from drkit.cluster.kube.api import KubeApi, Object, list_items
 from drkit.cluster.nodes.node import Node, WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.views.node_view import NodeView
 from drkit.common import process
 from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
 
 NODES = "/api/v1/nodes"
-_SERVER_ROLES = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
-_ADDRESS_PREFERENCE = ("ExternalIP", "InternalIP")
-"""The backup host is rarely inside the private network. A node's only address is an InternalIP."""
 
 
 _PROBE_SECONDS = 3.0
@@ -47,32 +43,21 @@ _VIRTUAL_INTERFACE_TYPES = ("veth", "bridge", "vxlan", "dummy", "tun", "ipip")
 """Interface types that the cluster network creates."""
 
 
-@dataclass(frozen=True)
-class ClusterMember:
-    """A node's name and address, and whether it runs the control plane."""
-
-    name: str
-    address: str
-    _: KW_ONLY
-    is_server: bool
-    api_port: int = API_PORT
-
-
 def list_nodes(api: KubeApi) -> list[Object]:
     """Return the cluster's Node objects."""
     return list_items(api, NODES)
 
 
-def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) -> tuple[ClusterMember, ...]:
+def merge_members(configured: Sequence[Server], listed: Iterable[NodeView]) -> tuple[NodeView, ...]:
     """Merge the configured servers with the API's nodes, servers first. The configuration takes precedence.
 
     Servers that only the API lists are included, unless a configured server matches no node by name or address: that
     server could be one of them under another name.
 
     Args:
-        node_objects: empty if the API server is unreachable.
+        listed: empty if the API server is unreachable.
     """
-    from_api = {member.name: member for member in map(_parse_member, node_objects)}
+    from_api = {member.name: member for member in listed}
     servers = [_configured_member(server, from_api) for server in configured]
     identifiers = {server.name for server in servers} | {server.address for server in servers}
     others = [member for member in from_api.values() if not {member.name, member.address} & identifiers]
@@ -82,33 +67,23 @@ def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) 
     return (*sorted(servers, key=lambda member: member.name), *sorted(agents, key=lambda member: member.name))
 
 
-def _configured_member(server: Server, from_api: dict[str, ClusterMember]) -> ClusterMember:
+def _configured_member(server: Server, from_api: dict[str, NodeView]) -> NodeView:
     """Complete a configured server from its Node. Without an address it keeps its name, which ssh may resolve."""
     by_address = (member for member in from_api.values() if member.address == server.address)
-    listed = from_api.get(server.name) or next(by_address, ClusterMember(server.name, server.name, is_server=True))
-    return ClusterMember(server.name, server.address or listed.address, is_server=True, api_port=listed.api_port)
+    listed = from_api.get(server.name) or next(by_address, NodeView(name=server.name))
+    return listed.as_server(server.name, server.address or listed.address)
 
 
-def _parse_member(node: Object) -> ClusterMember:
-    metadata = node["metadata"]
-    addresses = {entry["type"]: entry["address"] for entry in node.get("status", {}).get("addresses", [])}
-    address = next((addresses[kind] for kind in _ADDRESS_PREFERENCE if kind in addresses), metadata["name"])
-    labels = metadata.get("labels", {})
-    return ClusterMember(
-        metadata["name"], address, is_server=any(role in labels for role in _SERVER_ROLES), api_port=node_api_port(node)
-    )
-
-
-def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[ClusterMember, ...]:
+def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[NodeView, ...]:
     """Return the cluster's machines, or only the configured servers if the API request fails."""
     try:
-        listed = list_nodes(client) if client is not None else []
+        listed = NodeView.read_all(client) if client is not None else []
     except (KubeUnreachable, KubeRefused):
         listed = []
     return merge_members(cluster.servers, listed)
 
 
-def connect_machine(cluster: ClusterConfig, machine: ClusterMember) -> Node:
+def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
     """Return a connection to one of the cluster's machines."""
     return connect_node(machine.name, machine.address, cluster.ssh)
 

@@ -10,23 +10,23 @@
 from __future__ import annotations
 
 import json
-import time
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import urlencode
 
-from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.kube.api import Object
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.pod_view import PodView
 from drkit.common import process
 from drkit.common.errors import FaultFailed, KubeRefused, PreflightFailed
 from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import FaultAssessment, FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.object_changes import owning_workload
 from drkit.drill.resolved_scenario import Injection
-from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 
 ANNOTATION: Final = "drkit.dev/drill"
 """Holds the name of the injection that cordoned the node."""
@@ -41,8 +41,6 @@ _DRAIN_SECONDS = 120.0
 """How long to retry evictions that a disruption budget blocks."""
 _RETRY_SECONDS = 1.0
 _MAX_LISTED = 3
-_MIRROR = "kubernetes.io/config.mirror"
-_TERMINAL_PHASES = frozenset({"Succeeded", "Failed"})
 _MIN_GRACE_SECONDS = 1
 """With 0, the API removes the pod before its processes exit.
 
@@ -62,7 +60,7 @@ class Cordon:
         self.api = context.api()
         self.target = injection.target
         self._name = context.name(number)
-        self._path = NODES.object_path("", injection.target)
+        self._path = NodeView.resource.object_path("", injection.target)
         others = [server for server in context.servers if server != injection.target]
         if not (others or context.servers):
             raise PreflightFailed("no server available to run the revert timer", "see cluster.servers in drkit.yaml")
@@ -85,18 +83,18 @@ class Cordon:
         return f"{self.target} is {'cordoned' if self._cordon() else 'already cordoned'}"
 
     def confirm(self) -> str:
-        cordoned = fields.mapping(self.read_node(), "spec").get("unschedulable")
-        return f"{self.target} is unschedulable" if cordoned else ""
+        node = self.read_node()
+        return f"{self.target} is unschedulable" if node and node.cordoned else ""
 
     def revert(self) -> str:
         node = self.read_node()
-        if node is not None and _cordon_owner(node) == self._name:
+        if node is not None and node.annotations.get(ANNOTATION) == self._name:
             # Patch directly, because the server with the revert timer may be down.
             self.api.patch(self._path, UNCORDON_PATCH)
         return self.timer.fire()
 
-    def read_node(self) -> Object | None:
-        return get_if_exists(self.api, self._path)
+    def read_node(self) -> NodeView | None:
+        return NodeView.read(self.api, Ref("", self.target))
 
     def _cordon(self) -> bool:
         """Cordon and annotate the node atomically. Return False if it has an unrelated cordon."""
@@ -104,11 +102,10 @@ class Cordon:
             node = self.read_node()
             if node is None:
                 raise FaultFailed(f"there is no node {self.target}")
-            if node.get("spec", {}).get("unschedulable"):
-                return _cordon_owner(node) == self._name
-            version = node["metadata"].get("resourceVersion")
+            if node.cordoned:
+                return node.annotations.get(ANNOTATION) == self._name
             patch = {
-                "metadata": {"annotations": {ANNOTATION: self._name}, "resourceVersion": version},
+                "metadata": {"annotations": {ANNOTATION: self._name}, "resourceVersion": node.resource_version},
                 "spec": {"unschedulable": True},
             }
             try:
@@ -118,10 +115,6 @@ class Cordon:
                     raise
             else:
                 return True
-
-
-def _cordon_owner(node: Object) -> str:
-    return fields.text(node, "metadata", "annotations", ANNOTATION)
 
 
 class Drain(Cordon):
@@ -137,7 +130,7 @@ class Drain(Cordon):
         if assessment.obstacle:
             return assessment
         pods = self._evictable_pods()
-        unmanaged = [fields.qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
+        unmanaged = [str(pod.ref) for pod in pods if not pod.owners]
         if not unmanaged:
             return assessment
         names = join_truncated(unmanaged, _MAX_LISTED)
@@ -146,12 +139,12 @@ class Drain(Cordon):
     def inject(self) -> str:
         """Cordon the node, then evict pods until none is left or the time is up."""
         message = super().inject()
-        deadline = time.monotonic() + _DRAIN_SECONDS
-        blocked = self._evict()
-        while blocked and time.monotonic() < deadline and self.timer.is_armed():
-            process.pause(_RETRY_SECONDS)
-            process.check_interrupt()
-            blocked = self._evict()
+        blocked = poll(
+            self._evict,
+            until=lambda blocked: not (blocked and self.timer.is_armed()),
+            seconds=_DRAIN_SECONDS,
+            interval=_RETRY_SECONDS,
+        )
         message = f"{message}; {len(self._evicted)} pods evicted"
         return f"{message}; disruption budgets protect {', '.join(blocked)}" if blocked else message
 
@@ -160,45 +153,31 @@ class Drain(Cordon):
         cordoned = super().confirm()
         if not cordoned or not self._evicted:
             return ""
-        running = {_uid(pod) for pod in self._evictable_pods() if not pod["metadata"].get("deletionTimestamp")}
+        running = {pod.uid for pod in self._evictable_pods() if not pod.terminating}
         removed = len(self._evicted - running)
         return f"{cordoned}, and {removed} pods have left it" if removed else ""
 
-    def _evictable_pods(self) -> list[Object]:
-        path = f"{PODS.path}?{urlencode({'fieldSelector': f'spec.nodeName={self.target}'})}"
-        pods = self.api.get(path).get("items") or ()
-        return [pod for pod in pods if is_evictable(pod, self.target) and pod["metadata"]["name"] != self._own_pod]
+    def _evictable_pods(self) -> list[PodView]:
+        path = f"{PodView.resource.path}?{urlencode({'fieldSelector': f'spec.nodeName={self.target}'})}"
+        pods = map(PodView.of, self.api.get(path).get("items") or ())
+        return [pod for pod in pods if pod.node == self.target and pod.is_evictable and pod.name != self._own_pod]
 
     def _evict(self) -> list[str]:
         """Request all evictions and return the pods that a disruption budget protects."""
+        process.check_interrupt()
         blocked = []
         for pod in self._evictable_pods():
-            if pod["metadata"].get("deletionTimestamp"):
+            if pod.terminating:
                 continue
-            namespace, name = pod["metadata"]["namespace"], pod["metadata"]["name"]
             try:
-                self.api.evict(PODS.object_path(namespace, name), uid=_uid(pod))
+                self.api.evict(PodView.resource.object_path(*pod.ref), uid=pod.uid)
             except KubeRefused as error:
                 if error.status != HTTPStatus.TOO_MANY_REQUESTS:
                     raise
-                blocked.append(f"{namespace}/{name}")
+                blocked.append(str(pod.ref))
             else:
-                self._evicted.add(_uid(pod))
+                self._evicted.add(pod.uid)
         return blocked
-
-
-def is_evictable(pod: Object, node: str) -> bool:
-    """Return whether draining the node evicts the pod."""
-    return (
-        fields.text(pod, "spec", "nodeName") == node
-        and fields.text(pod, "status", "phase") not in _TERMINAL_PHASES
-        and _MIRROR not in fields.mapping(pod, "metadata", "annotations")
-        and not owning_workload(pod).startswith("DaemonSet/")
-    )
-
-
-def _uid(pod: Object) -> str:
-    return str(pod["metadata"].get("uid", ""))
 
 
 class DeletePod:
@@ -211,11 +190,10 @@ class DeletePod:
     """
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:  # noqa: ARG002 - the signature of all faults
-        namespace, _, name = injection.target.partition("/")
         self._api = context.api()
-        self._target = injection.target
+        self._target = Ref.parse(injection.target)
         try:
-            self._path = PODS.object_path(namespace, name)
+            self._path = PodView.resource.object_path(*self._target)
         except ValueError as error:
             raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
         grace = injection.options.get("grace")
@@ -223,13 +201,12 @@ class DeletePod:
         self._uid = ""
 
     def prepare(self) -> FaultAssessment:
-        pod = self._read_pod()
+        pod = PodView.read(self._api, self._target)
         if pod is None:
             return FaultAssessment(f"there is no pod {self._target}")
-        self._uid = _uid(pod)
-        node = str(pod.get("spec", {}).get("nodeName") or "")
-        affected_nodes = (node,) if node else ()
-        if not pod["metadata"].get("ownerReferences"):
+        self._uid = pod.uid
+        affected_nodes = (pod.node,) if pod.node else ()
+        if not pod.owners:
             return FaultAssessment(f"{self._target} has no controller and would not be recreated", affected_nodes)
         return FaultAssessment(affected_nodes=affected_nodes)
 
@@ -248,14 +225,10 @@ class DeletePod:
         """Confirm that the pod was deleted or replaced."""
         if not self._uid:
             return ""
-        pod = self._read_pod()
+        pod = PodView.read(self._api, self._target)
         if pod is None:
             return f"{self._target} was deleted"
-        uid = _uid(pod)
-        return f"{self._target} was replaced ({uid})" if uid != self._uid else ""
+        return f"{self._target} was replaced ({pod.uid})" if pod.uid != self._uid else ""
 
     def revert(self) -> str:
         return "nothing to revert"
-
-    def _read_pod(self) -> Object | None:
-        return get_if_exists(self._api, self._path)

@@ -10,17 +10,16 @@ from dataclasses import dataclass, field
 
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.api_faults import ANNOTATION, UNCORDON_PATCH
+from drkit.drill.faults.fill_disk import FILLER_SUFFIX
 from drkit.drill.faults.network_partitions import TABLE_PREFIX
 from drkit.drill.faults.process_faults import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
-from drkit.drill.faults.resource_faults import FILLER_SUFFIX
-from drkit.drill.faults.slow_network import QDISC_HANDLE
 from drkit.drill.faults.watchdog import RevertNote, Watchdog, finish_revert, list_notes
 from drkit.providers.power_control import PowerControl, apply_revert
-from drkit.sources.k3s.restore.stale_objects import NODES
 
 _CLEANUP_TIMEOUT = 240.0
 # Run the revert scripts first. If a reboot removed them, find the leftovers by name.
@@ -41,14 +40,9 @@ systemctl list-units --all --plain --no-legend '{revert_timer.NAME_PREFIX}*' 2>/
     systemctl kill --signal=KILL "$unit" 2>/dev/null
     systemctl stop "$unit" 2>/dev/null
     systemctl reset-failed "$unit" 2>/dev/null
-    case $unit in *{revert_timer.EFFECT_UNIT_SUFFIX}.service) echo "$unit is stopped" ;; esac
 done
 nft list tables 2>/dev/null | while read -r _ family name; do
     case $name in {TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
-done
-tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {QDISC_HANDLE} dev \\([^ ]*\\) root.*/\\1/p' |
-    while read -r device; do
-    tc qdisc del dev "$device" root && echo "$device is no longer delayed"
 done
 restore_k3s() {{
 {RESTORE_BINARY_SCRIPT}
@@ -69,9 +63,9 @@ exit 0
 
 @dataclass
 class CleanupResult:
-    """One message for each leftover that was reverted (``done``) or could not be (``failed``)."""
+    """One message for each leftover that was reverted (``reverted``) or could not be (``failed``)."""
 
-    done: list[str] = field(default_factory=list)
+    reverted: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
 
 
@@ -96,12 +90,12 @@ def revert_leftovers(
         except DrkitError as error:
             result.failed.append(f"{node.name}: {error.message}")
             continue
-        result.done += [f"{node.name}: {line}" for line in completed.stdout.decode(errors="replace").splitlines()]
+        result.reverted += [f"{node.name}: {line}" for line in completed.stdout.decode(errors="replace").splitlines()]
         if completed.status != 0:
             result.failed.append(f"{node.name}: {tail(completed.stderr)}")
     if kube is not None:
         try:
-            result.done += _uncordon(kube)
+            result.reverted += _uncordon(kube)
         except DrkitError as error:
             result.failed.append(error.message)
     return result
@@ -113,7 +107,7 @@ def _revert_note(
     if note.reverted:
         # Already reverted. An unreachable watchdog is no reason to refuse a drill.
         if not finish_revert(note, watchdog):
-            result.done.append(f"{note.name}: removed the revert timer on {note.watchdog}")
+            result.reverted.append(f"{note.name}: removed the revert timer on {note.watchdog}")
         return
     if power is None:
         result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): no provider configured")
@@ -125,7 +119,7 @@ def _revert_note(
     except DrkitError as error:
         result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): {error.message}")
     else:
-        result.done.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
+        result.reverted.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
 
 
 def _watchdog_reverted(watchdog: Watchdog, note: RevertNote) -> bool:
@@ -139,11 +133,8 @@ def _watchdog_reverted(watchdog: Watchdog, note: RevertNote) -> bool:
 def _uncordon(kube: KubeApi) -> list[str]:
     """Uncordon the nodes that a drill cordoned."""
     messages = []
-    for page in kube.pages(NODES.path):
-        for node in page["items"]:
-            name = node["metadata"]["name"]
-            owner = (node["metadata"].get("annotations") or {}).get(ANNOTATION)
-            if owner:
-                kube.patch(NODES.object_path("", name), UNCORDON_PATCH)
-                messages.append(f"{name} was uncordoned ({owner})")
+    for node in NodeView.read_all(kube):
+        if owner := node.annotations.get(ANNOTATION):
+            kube.patch(NodeView.resource.object_path(*node.ref), UNCORDON_PATCH)
+            messages.append(f"{node.name} was uncordoned ({owner})")
     return messages

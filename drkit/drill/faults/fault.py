@@ -234,18 +234,18 @@ class ProviderFault(ABC):
         if self.context.watchdog is not None:
             if obstacle := self.context.watchdog.find_obstacle(note, self.power):
                 raise PreflightFailed(obstacle)
-            watchdog.write_note(note)
+            watchdog.note_file(note.name).write(note)
             return self.context.watchdog.arm(note, self.power, seconds)
         if not self.context.allow_unwatched:
             raise PreflightFailed(
                 f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
                 "set drills.watchdog in drkit.yaml, or pass --force no-watchdog",
             )
-        watchdog.write_note(note)
+        watchdog.note_file(note.name).write(note)
         return "nowhere: only this or the next drkit run can revert it"
 
     def inject(self) -> str:
-        note = watchdog.read_note(self.name)
+        note = watchdog.note_file(self.name).read()
         if note is None or not self._is_armed(note):
             raise FaultFailed(
                 f"{self.kind} of {self.target}: the revert is not armed, nothing was done", "arm the fault first"
@@ -258,7 +258,7 @@ class ProviderFault(ABC):
         return message
 
     def revert(self) -> str:
-        note = watchdog.read_note(self.name)
+        note = watchdog.note_file(self.name).read()
         if note is None or note.reverted:
             return NOTHING_TO_REVERT
         message = apply_revert(self.power, note.original)
@@ -268,8 +268,8 @@ class ProviderFault(ABC):
     def _note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""
         host = self.context.watchdog.host(self.target) if self.context.watchdog is not None else ""
-        return watchdog.read_note(self.name) or RevertNote(
-            self.name, self.context.cluster, self.kind, self.plan_revert(), host
+        return watchdog.note_file(self.name).read() or RevertNote(
+            name=self.name, cluster=self.context.cluster, fault=self.kind, original=self.plan_revert(), watchdog=host
         )
 
     def _is_armed(self, note: RevertNote) -> bool:

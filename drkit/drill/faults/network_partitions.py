@@ -15,12 +15,10 @@ import ipaddress
 import json
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
-from functools import cached_property
 from typing import ClassVar
 
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import FaultContext, NodeFault
-from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
 
 TABLE_PREFIX = "drkit_drill_"
@@ -65,15 +63,13 @@ def match_expressions(direction: str, ranges: Iterable[str]) -> list[str]:
     ]
 
 
-def render_ruleset(
-    table: str, incoming: Sequence[str], outgoing: Sequence[str], *, ssh_port: int | None = SSH_PORT
-) -> str:
+def render_ruleset(table: str, incoming: Sequence[str], outgoing: Sequence[str], *, ssh_port: int = SSH_PORT) -> str:
     """Return a ruleset that creates or replaces a table that drops the matching packets.
 
-    Packets from or to ``ssh_port`` are accepted, unless it is None.
+    Packets from or to ``ssh_port`` are accepted.
     """
     lines = [f"table inet {table}", f"delete table inet {table}", f"table inet {table} {{"]
-    accept_ssh = [] if ssh_port is None else [f"tcp dport {ssh_port} accept", f"tcp sport {ssh_port} accept"]
+    accept_ssh = [f"tcp dport {ssh_port} accept", f"tcp sport {ssh_port} accept"]
     for chain, hook, rules in (("incoming", "prerouting", incoming), ("outgoing", "postrouting", outgoing)):
         if rules:
             lines.append(f"  chain {chain} {{")
@@ -90,40 +86,15 @@ def count_packets(output: bytes) -> int:
     return sum(expression["counter"]["packets"] for rule in rules for expression in rule if "counter" in expression)
 
 
-class NftTable:
-    """The table of one injection, on the node that runs its revert timer."""
-
-    def __init__(self, timer: RevertTimer) -> None:
-        self._timer = timer
-        self.name = table_name(timer.name)
-
-    def find_obstacle(self, ruleset: str) -> str:
-        """Return why nftables would reject the ruleset, or an empty string."""
-        result = revert_timer.run_script(self._timer.node, _CHECK, stdin=ruleset.encode())
-        return "" if result.status == 0 else f"nftables rejected the rules: {result.stderr.strip()}"
-
-    def revert_script(self) -> str:
-        """Return shell commands that delete the table if it exists."""
-        return _REMOVE.format(table=self.name)
-
-    def apply(self, ruleset: str) -> None:
-        self._timer.run_guarded(_APPLY, stdin=ruleset.encode())
-
-    def packet_count(self) -> int:
-        """Return the number of matched packets, or 0 if the table does not exist."""
-        result = revert_timer.run_script(self._timer.node, _LIST, self.name)
-        return count_packets(result.stdout) if result.status == 0 else 0
-
-
 class PacketDropFault(NodeFault):
     """Base class for faults that drop packets."""
 
     required_programs: ClassVar[tuple[str, ...]] = ("nft",)
     reverted_message: ClassVar[str] = "packets are no longer dropped"
 
-    @cached_property
-    def table(self) -> NftTable:
-        return NftTable(self.timer)
+    @property
+    def table(self) -> str:
+        return table_name(self.timer.name)
 
     @abstractmethod
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
@@ -140,21 +111,23 @@ class PacketDropFault(NodeFault):
             ruleset = self._ruleset()
         except ValueError as error:
             return str(error)
-        return self.table.find_obstacle(ruleset)
+        result = revert_timer.run_script(self.node, _CHECK, stdin=ruleset.encode())
+        return "" if result.status == 0 else f"nftables rejected the rules: {result.stderr.strip()}"
 
     def revert_script(self) -> str:
-        return self.table.revert_script()
+        return _REMOVE.format(table=self.table)
 
     def inject(self) -> str:
-        self.table.apply(self._ruleset())
-        return f"{self.target} has the nftables table {self.table.name}"
+        self.timer.run_guarded(_APPLY, stdin=self._ruleset().encode())
+        return f"{self.target} has the nftables table {self.table}"
 
     def confirm(self) -> str:
-        packets = self.table.packet_count()
+        listing = revert_timer.run_script(self.node, _LIST, self.table)
+        packets = count_packets(listing.stdout) if listing.status == 0 else 0
         return f"{self.target} has dropped {packets} packets" if packets else ""
 
     def _ruleset(self) -> str:
-        return render_ruleset(self.table.name, *self.rules(), ssh_port=int(self.query(_SSH_PORT_SCRIPT)))
+        return render_ruleset(self.table, *self.rules(), ssh_port=int(self.query(_SSH_PORT_SCRIPT)))
 
 
 def split_host_port(endpoint: str) -> tuple[str, int]:

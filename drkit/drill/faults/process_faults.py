@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import shlex
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import ClassVar
@@ -20,6 +19,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
+from drkit.common.waiting import poll
 from drkit.drill.faults.fault import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
 
@@ -242,7 +242,7 @@ class UpgradeK3s(NodeFault):
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
-        self._duration = injection.lasts
+        self._duration = injection.duration
         self._program = self._unit = ""
         self._previous_invocation: str | None = None
 
@@ -295,10 +295,7 @@ class UpgradeK3s(NodeFault):
             self.marker_path,
             unit,
         )
-        deadline = time.monotonic() + _START_SECONDS
-        while not self._is_up() and time.monotonic() < deadline:
-            process.pause(1.0)
-            process.check_interrupt()
+        poll(self._is_up, seconds=_START_SECONDS)
         return f"{self._binary_path()} was replaced, and systemd is restarting {unit}"
 
     def confirm(self) -> str:
@@ -308,6 +305,7 @@ class UpgradeK3s(NodeFault):
         return f"{self._unit} was restarted: {version}"
 
     def _is_up(self) -> bool:
+        process.check_interrupt()
         try:
             return self._has_restarted()
         except DrkitError:  # the node may be briefly unreachable while k3s restarts

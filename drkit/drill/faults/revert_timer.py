@@ -1,8 +1,7 @@
 """A revert script on a node, and a systemd timer that runs it even if drkit dies.
 
-Both live under ``/run``. A reboot removes them together with all in-memory faults (nftables tables, queueing
-disciplines, transient units). Faults that survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR``
-and removed by ``revert_leftovers``.
+Both live under ``/run``. A reboot removes them together with in-memory faults, such as nftables tables. Faults that
+survive a reboot, such as a file on disk, are recorded in ``PERSISTENT_DIR`` and removed by ``revert_leftovers``.
 
 The script is idempotent: it holds a lock and deletes itself last. An injection takes the same lock and first checks
 that the script and its timer exist, so a fault can never be injected after its revert.
@@ -26,15 +25,6 @@ RUNTIME_DIR: Final = "/run/drkit-drill"
 PERSISTENT_DIR: Final = "/var/lib/drkit-drill"
 """Contains one marker per file that survives a reboot. The marker holds the file's path."""
 NAME_PREFIX: Final = "drkit-drill-"
-EFFECT_UNIT_SUFFIX: Final = "-effect"
-"""Marks units whose process is the fault itself."""
-STOP_UNIT_SCRIPT: Final = """
-systemctl kill --signal=KILL {unit} 2>/dev/null
-systemctl stop {unit} 2>/dev/null
-systemctl reset-failed {unit} 2>/dev/null
-! systemctl is-active --quiet {unit}
-"""
-"""The body of a shell function that stops a unit. It succeeds if the unit does not exist."""
 
 _REQUIRED_PROGRAMS = ("flock", "systemd-run", "systemctl")
 _SCRIPT_TIMEOUT = 30.0

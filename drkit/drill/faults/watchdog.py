@@ -8,26 +8,24 @@ drkit. That suits the lab, which runs on this machine anyway.
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import select
 import subprocess
 import sys
-import time
 from collections.abc import Collection, Sequence
-from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
-from typing import Protocol
-
-from pydantic import TypeAdapter
+from typing import BinaryIO, Protocol
 
 from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
-from drkit.common.state import state_dir, write_durably
+from drkit.common.state import state_dir
+from drkit.common.state_files import StateFile
+from drkit.common.values import Value
+from drkit.common.waiting import poll
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.providers.power_control import PowerControl, ProviderRevert
+from drkit.providers.power_control import PowerControl, PowerControlSpec, ProviderRevert
 
 _PROCESS_TIMEOUT = 60.0
 _INHERITED_VARIABLES = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")
@@ -38,8 +36,6 @@ curl --silent --output /dev/null --max-time 15 "$1" || echo "it cannot reach $1,
 _PROGRAM = "drkit.drill.faults.watchdog_process"
 _FIRED_DIR = "/run/drkit-reverted"
 """Contains one file per revert that the watchdog ran, until drkit has seen it."""
-
-_NOTE_SUFFIX = ".json"
 
 
 def watchdog_obstacle(node: Node, address: str) -> str:
@@ -53,8 +49,7 @@ def watchdog_obstacle(node: Node, address: str) -> str:
     return problem or revert_timer.script_output(node, _REACHABILITY_SCRIPT, address)
 
 
-@dataclass(frozen=True)
-class RevertNote:
+class RevertNote(Value):
     """A local record of how to revert a provider fault. It contains no secrets.
 
     The note exists from arming until the revert, so that a later run can clean up after a crash.
@@ -71,8 +66,15 @@ class RevertNote:
     fault: str
     original: ProviderRevert
     watchdog: str = ""
-    _: KW_ONLY
     reverted: bool = False
+
+
+class WatchdogJob(Value):
+    """What the local watchdog process receives through a pipe. ``access`` includes the provider's token."""
+
+    note: str
+    seconds: float
+    access: PowerControlSpec
 
 
 class Watchdog(Protocol):
@@ -122,9 +124,9 @@ def finish_revert(note: RevertNote, watchdog: Watchdog | None) -> str:
         try:
             watchdog.disarm(note)
         except DrkitError as error:
-            write_note(replace(note, reverted=True))
+            note_file(note.name).write(note.replace(reverted=True))
             return f"; the revert timer on {note.watchdog or 'this machine'} is still armed: {error.message}"
-    remove_note(note.name)
+    note_file(note.name).remove()
     return ""
 
 
@@ -210,9 +212,8 @@ class LocalWatchdog:
     def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Start the process, passing its job and the token through a pipe."""
         self.disarm(note)
-        path = write_note(note)
-        access = power.spec()
-        job = {"note": note.name, "seconds": seconds, "provider": access.provider, "arguments": dict(access.arguments)}
+        note_file(note.name).write(note)
+        job = WatchdogJob(note=note.name, seconds=seconds, access=power.spec())
         inherited = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
         # The kernel kills drkit's direct children when drkit dies. With --fork, that is only setsid.
         child = process.spawn(
@@ -224,7 +225,7 @@ class LocalWatchdog:
         assert child.stdin is not None  # noqa: S101 - requested above
         assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
         try:
-            child.stdin.write(json.dumps(job).encode())
+            child.stdin.write(job.model_dump_json().encode())
             child.stdin.close()
             ready, _, _ = select.select([child.stdout], [], [], _PROCESS_TIMEOUT)
             pid_line = child.stdout.readline() if ready else b""
@@ -232,66 +233,47 @@ class LocalWatchdog:
             process.stop(child)
         if not pid_line.strip():
             raise FaultFailed("the local watchdog process did not start")
-        return f"process {pid_line.decode().strip()} on this machine, in {seconds:.0f} s, for {path.stem}"
+        return f"process {pid_line.decode().strip()} on this machine, in {seconds:.0f} s, for {note.name}"
 
     def has_reverted(self, note: RevertNote) -> bool:  # noqa: ARG002 - the process removes the note itself
         return False
 
     def is_armed(self, note: RevertNote) -> bool:
         try:
-            with note_path(note.name).open("rb") as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            with note_file(note.name).path.open("rb") as file:
+                return not _try_lock(file)
         except FileNotFoundError:
             return False
-        except BlockingIOError:
-            return True
-        return False
 
     def disarm(self, note: RevertNote) -> None:
         """Remove the note and wait for the process to notice and exit."""
         if not self.is_armed(note):
             return
         # The lock belongs to the open file, so it outlasts the unlink.
-        with note_path(note.name).open("rb") as file:
-            remove_note(note.name)
-            deadline = time.monotonic() + _PROCESS_TIMEOUT
-            while time.monotonic() < deadline:
-                try:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    time.sleep(0.05)
-                else:
-                    return
-        raise FaultFailed(f"the local watchdog process for {note.name} did not exit")
+        with note_file(note.name).path.open("rb") as file, process.cleaning_up():
+            note_file(note.name).remove()
+            if not poll(lambda: _try_lock(file), seconds=_PROCESS_TIMEOUT, interval=0.05):
+                raise FaultFailed(f"the local watchdog process for {note.name} did not exit")
 
 
-def note_path(name: str) -> Path:
-    """Return the path of a note in the state directory."""
-    return state_dir() / "drills" / "undo" / f"{name}{_NOTE_SUFFIX}"
-
-
-def write_note(note: RevertNote) -> Path:
-    """Write a note durably, replacing one of the same name."""
-    path = note_path(note.name)
-    write_durably(path, TypeAdapter(RevertNote).dump_json(note).decode())
-    return path
-
-
-def read_note(name: str) -> RevertNote | None:
-    """Return a note, or None if it is missing or unreadable."""
+def _try_lock(file: BinaryIO) -> bool:
     try:
-        return TypeAdapter(RevertNote).validate_json(note_path(name).read_bytes())
-    except (OSError, ValueError):
-        return None
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
-def remove_note(name: str) -> None:
-    """Delete a note if it exists."""
-    note_path(name).unlink(missing_ok=True)
+def note_file(name: str) -> StateFile[RevertNote | None]:
+    """Return the file for the note of an injection."""
+    return StateFile(_notes_dir() / f"{name}.json", RevertNote, default=None)
 
 
 def list_notes(cluster: str) -> list[RevertNote]:
     """Return the notes of a cluster, oldest run first."""
-    names = sorted(path.name.removesuffix(_NOTE_SUFFIX) for path in note_path("").parent.glob(f"*{_NOTE_SUFFIX}"))
-    loaded = (read_note(name) for name in names)
-    return [note for note in loaded if note is not None and note.cluster == cluster]
+    notes = (note_file(path.stem).read() for path in sorted(_notes_dir().glob("*.json")))
+    return [note for note in notes if note is not None and note.cluster == cluster]
+
+
+def _notes_dir() -> Path:
+    return state_dir() / "drills" / "undo"

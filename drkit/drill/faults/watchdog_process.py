@@ -7,18 +7,16 @@ PID, and reverts the fault after the delay. It exits early if the note is remove
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import signal
 import sys
-import time
-from typing import Any
 
 from drkit.common import redaction
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
+from drkit.common.waiting import poll
 from drkit.drill.faults import watchdog
-from drkit.drill.faults.watchdog import RevertNote
+from drkit.drill.faults.watchdog import RevertNote, WatchdogJob
 from drkit.providers.factory import create_power_control
 from drkit.providers.power_control import PowerControlSpec, apply_revert
 
@@ -31,25 +29,24 @@ def main() -> int:
     """Wait, then revert the fault. Return 1 if the note does not exist, otherwise 0."""
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(signum, signal.SIG_IGN)
-    job: dict[str, Any] = json.load(sys.stdin)
-    access = PowerControlSpec(
-        str(job["provider"]), {key: redaction.register_secret(str(value)) for key, value in job["arguments"].items()}
-    )
-    deadline = time.monotonic() + float(job["seconds"])
-    note = watchdog.read_note(str(job["note"]))
+    job = WatchdogJob.model_validate_json(sys.stdin.read())
+    for value in job.access.arguments.values():
+        redaction.register_secret(value)
+    note = watchdog.note_file(job.note).read()
     if note is None:
         return 1
-    path = watchdog.note_path(note.name)
+    path = watchdog.note_file(note.name).path
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         sys.stdout.write(f"{os.getpid()}\n")
         sys.stdout.flush()
         _detach_stdio()
-        while time.monotonic() < deadline:
-            if not _note_is_current(file.fileno(), note):
-                return 0
-            time.sleep(_POLL_SECONDS)
-        _revert_with_retries(note, access, file.fileno())
+
+        def is_disarmed() -> bool:
+            return not _note_is_current(file.fileno(), note)
+
+        poll(is_disarmed, seconds=job.seconds, interval=_POLL_SECONDS)
+        poll(lambda: is_disarmed() or _try_revert(note, job.access), seconds=_RETRY_TIMEOUT, interval=_RETRY_SECONDS)
     return 0
 
 
@@ -63,23 +60,20 @@ def _detach_stdio() -> None:
 def _note_is_current(fd: int, note: RevertNote) -> bool:
     """Return whether the open note has been neither removed nor replaced."""
     try:
-        on_disk = watchdog.note_path(note.name).stat()
+        on_disk = watchdog.note_file(note.name).path.stat()
     except FileNotFoundError:
         return False
     opened = os.fstat(fd)
     return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
 
 
-def _revert_with_retries(note: RevertNote, access: PowerControlSpec, fd: int) -> None:
-    deadline = time.monotonic() + _RETRY_TIMEOUT
-    while _note_is_current(fd, note) and time.monotonic() < deadline:
-        try:
-            apply_revert(create_power_control(access, PlainReporter()), note.original)
-        except DrkitError:
-            time.sleep(_RETRY_SECONDS)
-        else:
-            watchdog.remove_note(note.name)
-            return
+def _try_revert(note: RevertNote, access: PowerControlSpec) -> bool:
+    try:
+        apply_revert(create_power_control(access, PlainReporter()), note.original)
+    except DrkitError:
+        return False
+    watchdog.note_file(note.name).remove()
+    return True
 
 
 if __name__ == "__main__":

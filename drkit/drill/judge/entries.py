@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import operator
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,6 +19,7 @@ from drkit.drill.record import (
     EndEntry,
     FaultPhase,
     InstanceRows,
+    PatchSurvival,
     ProbeResult,
     ProberUsage,
     RecordEntry,
@@ -95,19 +94,13 @@ class PackedRequests:
         self._first_failure: tuple[float, int, str] | None = None
 
     def add(self, entry: ProbeResult) -> None:
-        """Add a request. The order does not matter.
-
-        Raises:
-            ValueError, TypeError, OverflowError: the entry is malformed.
-        """
-        if not math.isfinite(entry.due + entry.sent + entry.at):
-            raise ValueError(f"a request of {entry.probe!r} has no valid time")
+        """Add a request. The order does not matter."""
         self._due.append(entry.due)
         self._sent.append(entry.sent)
         self._at.append(entry.at)
         self._numbers.append(entry.number)
         self._outcomes.append(_OUTCOMES.index(entry.outcome))
-        error = "" if entry.outcome == OK else str(entry.message)
+        error = "" if entry.outcome == OK else entry.message
         self._error_indexes.append(
             self._errors.setdefault(error, len(self._errors)) if len(self._errors) < _MAX_DISTINCT_ERRORS else 0
         )
@@ -116,10 +109,7 @@ class PackedRequests:
             self._first_failure = min(self._first_failure or failure, failure)
 
     def add_skipped(self, entry: SkippedRequest) -> None:
-        """Add a skipped request. Raises the same errors as ``add``."""
-        if not math.isfinite(entry.due + entry.at):
-            raise ValueError(f"a request of {entry.probe!r} has no valid time")
-        self.skipped.append(UnsentRequest(entry.due, operator.index(entry.number), entry.at))
+        self.skipped.append(UnsentRequest(entry.due, entry.number, entry.at))
 
     def __len__(self) -> int:
         return len(self._numbers)
@@ -161,6 +151,7 @@ class GroupedEntries:
     steady: Sequence[SteadyStateCheck]
     rows: Sequence[InstanceRows]
     usage: Sequence[ProberUsage]
+    patches: PatchSurvival | None
     last_at: float
 
 
@@ -168,31 +159,29 @@ def group_entries(entries: Iterable[RecordEntry]) -> GroupedEntries:
     """Group entries by kind. Requests are packed, so the record may be larger than memory.
 
     Raises:
-        ValueError: an entry is malformed, or there is not exactly one begin entry.
+        ValueError: there is not exactly one begin entry.
     """
     requests: defaultdict[tuple[str, bool], PackedRequests] = defaultdict(PackedRequests)
     writes: dict[str, list[WriteAttempt]] = {}
     others: list[RecordEntry] = []
     last_at = 0.0
-    try:
-        for entry in entries:
-            last_at = max(last_at, entry.at)
-            if isinstance(entry, SkippedRequest):
-                requests[entry.probe, entry.session].add_skipped(entry)
-            elif isinstance(entry, ProbeResult):
-                requests[entry.probe, entry.session].add(entry)
-                if entry.row is not None:
-                    writes.setdefault(entry.probe, []).append(_write_attempt(entry))
-            elif math.isfinite(entry.at):
-                others.append(entry)
-        # Break ties by content, so that line order does not matter.
-        others.sort(key=lambda entry: (entry.at, repr(entry)))
-        for attempts in writes.values():
-            attempts.sort(
-                key=lambda write: (write.sent, write.at, write.row, write.outcome, write.server, write.timeline or -1)
-            )
-    except (TypeError, OverflowError) as error:
-        raise ValueError(f"malformed entry: {error}") from error
+    for entry in entries:
+        last_at = max(last_at, entry.at)
+        if isinstance(entry, SkippedRequest):
+            requests[entry.probe, entry.session].add_skipped(entry)
+        elif isinstance(entry, ProbeResult):
+            requests[entry.probe, entry.session].add(entry)
+            if entry.row is not None:
+                attempt = WriteAttempt(entry.sent, entry.at, entry.row, entry.outcome, entry.server, entry.timeline)
+                writes.setdefault(entry.probe, []).append(attempt)
+        else:
+            others.append(entry)
+    # Break ties by content, so that line order does not matter.
+    others.sort(key=lambda entry: (entry.at, repr(entry)))
+    for attempts in writes.values():
+        attempts.sort(
+            key=lambda write: (write.sent, write.at, write.row, write.outcome, write.server, write.timeline or -1)
+        )
     begins = _of_kind(BeginEntry, others)
     if len(begins) != 1:
         raise ValueError("it has more than one begin entry" if begins else "it has no begin entry")
@@ -208,14 +197,9 @@ def group_entries(entries: Iterable[RecordEntry]) -> GroupedEntries:
         steady=_of_kind(SteadyStateCheck, others),
         rows=_of_kind(InstanceRows, others),
         usage=_of_kind(ProberUsage, others),
+        patches=next(iter(_of_kind(PatchSurvival, others)), None),
         last_at=last_at,
     )
-
-
-def _write_attempt(entry: ProbeResult) -> WriteAttempt:
-    if not isinstance(entry.row, int) or not isinstance(entry.timeline, int | None):
-        raise TypeError(f"invalid row {entry.row!r} on timeline {entry.timeline!r}")
-    return WriteAttempt(entry.sent, entry.at, entry.row, entry.outcome, str(entry.server), entry.timeline)
 
 
 def _of_kind(kind: type[E], entries: Iterable[RecordEntry]) -> list[E]:

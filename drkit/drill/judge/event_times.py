@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import format_timestamp
+from drkit.common.findings import Finding
 from drkit.drill.record import (
     ACKNOWLEDGED,
     BACKUP_ENDED,
     CONFIRMED,
     NEW_PRIMARY,
     NOTHING_TO_REVERT,
-    PATCHES_CHECKED,
     POD_CREATED,
     POD_READY,
     REVERTED,
@@ -26,9 +26,10 @@ from drkit.drill.record import (
     BeginEntry,
     ClusterEvent,
     FaultPhase,
+    PatchSurvival,
 )
 from drkit.drill.resolved_scenario import BACKUP, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill
-from drkit.drill.verdict import FaultTimes, Milestone, PatchSurvival, VerdictFinding, exceeded, invalid, note
+from drkit.drill.verdict import FaultTimes, Milestone, exceeded, invalid, note
 
 _TIMESTAMP_RESOLUTION_SECONDS = 1.0
 """Kubernetes truncates timestamps to whole seconds."""
@@ -45,7 +46,7 @@ class FaultHistory:
         observed: the times of each fault, in the drill's order.
         unconfirmed: a message for each fault that was not confirmed.
         ended_early: the confirmed faults that were no longer active when they were reverted.
-        revert_starts: when each revert of a lasting fault began, in ascending order.
+        revert_starts: when each revert of a lasting fault started, in ascending order.
     """
 
     observed: tuple[FaultTimes, ...]
@@ -85,7 +86,7 @@ def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHist
             unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in by_phase else 'never sent'}")
         if CONFIRMED in by_phase and REVERTED in by_phase and by_phase[REVERTED].message == NOTHING_TO_REVERT:
             ended_early.append(name)
-        if REVERTING in by_phase and injection.lasts > 0:
+        if REVERTING in by_phase and injection.duration > 0:
             revert_starts.append(by_phase[REVERTING].at)
         message = next(
             (by_phase[step].message for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), ""
@@ -93,7 +94,17 @@ def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHist
         sent, acknowledged, observed, reverted = (
             by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, REVERTED)
         )
-        results.append(FaultTimes(injection.fault, injection.target, sent, acknowledged, observed, reverted, message))
+        results.append(
+            FaultTimes(
+                fault=injection.fault,
+                target=injection.target,
+                sent=sent,
+                acknowledged=acknowledged,
+                observed=observed,
+                reverted=reverted,
+                message=message,
+            )
+        )
     return FaultHistory(tuple(results), tuple(unconfirmed), tuple(ended_early), tuple(sorted(revert_starts)))
 
 
@@ -121,43 +132,27 @@ class TimedEvent:
     @property
     def node(self) -> str:
         """The node on which the event happened, or an empty string."""
-        return str(self.event.details.get("node", ""))
+        return self.event.details.get("node", "")
 
 
 def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[TimedEvent]:
     """Estimate when each event happened, and return the events in that order."""
-    started = _parse_timestamp(begin.started)
-    timed_events = [_time_event(event, started) for event in events]
+    timed_events = [_time_event(event, begin.started) for event in events]
     return sorted(timed_events, key=lambda timed: (timed.at, timed.event.at, repr(timed.event)))
 
 
-def _time_event(event: ClusterEvent, started: datetime | None) -> TimedEvent:
+def _time_event(event: ClusterEvent, started: datetime) -> TimedEvent:
     description = f"{event.type}: {event.subject}"
-    within = _parse_seconds(event.details.get(WITHIN))
-    stamp = _parse_timestamp(event.timestamp)
-    if stamp is None or started is None:
+    within = float(event.details.get(WITHIN, 0))
+    if event.timestamp is None:
         late = f", seen up to {within:.1f} s late" if within > _TIMESTAMP_RESOLUTION_SECONDS else ""
         return TimedEvent(event.at, event, description + late)
-    stamped = (stamp - started).total_seconds()
+    stamped = (event.timestamp - started).total_seconds()
     earliest = event.at - within
     if within > _TIMESTAMP_RESOLUTION_SECONDS and earliest - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at:
-        description += f", by its timestamp {event.timestamp}, seen later"
+        description += f", by its timestamp {format_timestamp(event.timestamp)}, seen later"
         return TimedEvent(round(max(stamped, earliest), 6), event, description)
-    return TimedEvent(event.at, event, f"{description}, stamped {event.timestamp}")
-
-
-def _parse_timestamp(text: str) -> datetime | None:
-    try:
-        return parse_timestamp(text) if text else None
-    except ValueError:
-        return None
-
-
-def _parse_seconds(text: object) -> float:
-    try:
-        return float(str(text or 0))
-    except ValueError:
-        return 0.0
+    return TimedEvent(event.at, event, f"{description}, stamped {format_timestamp(event.timestamp)}")
 
 
 def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
@@ -202,16 +197,16 @@ def list_recoveries(
     promoted: Sequence[TimedEvent], rescheduled: Sequence[TimedEvent], faults: FaultHistory
 ) -> list[Milestone]:
     """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
-    recoveries = [(timed.at, PROMOTED, str(timed.event.details.get("to") or timed.event.subject)) for timed in promoted]
+    recoveries = [(timed.at, PROMOTED, timed.event.details.get("to") or timed.event.subject) for timed in promoted]
     recoveries += [(timed.at, RESCHEDULED, timed.event.subject) for timed in rescheduled]
     return [
-        Milestone(kind, subject, at, round(at - sent, 6))
+        Milestone(kind=kind, subject=subject, at=at, after=round(at - sent, 6))
         for at, kind, subject in sorted(recoveries)
         if (sent := faults.last_sent_before(at)) is not None
     ]
 
 
-def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iterator[VerdictFinding]:
+def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iterator[Finding]:
     """Yield a finding for each expected event that did not occur."""
     occurred = {recovery.kind for recovery in recoveries}
     if PROMOTED in drill.expect and PROMOTED not in occurred:
@@ -220,27 +215,27 @@ def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iter
         yield exceeded("rescheduling was expected, but no replacement pod became ready")
 
 
-def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Iterator[VerdictFinding]:
+def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Iterator[Finding]:
     """Yield a finding if the backup that the scenario runs during the faults did not succeed."""
     if drill.during != BACKUP:
         return
     ended = next((event for event in events if event.type == BACKUP_ENDED), None)
     if ended is None:
         yield invalid("the result of the concurrent backup was not recorded")
-    elif (status := str(ended.details.get("status", ""))) != "0":
-        message = str(ended.details.get("message", ""))
+    elif (status := ended.details.get("status", "")) != "0":
+        message = ended.details.get("message", "")
         yield exceeded(_with_reason(f"the concurrent backup failed with exit code {status}", message))
 
 
-def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[VerdictFinding]:
+def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[Finding]:
     """Yield a note for each watch that failed and may have missed events."""
     errors = [timed.event for timed in events if timed.kind == WATCH_ERROR]
-    for subject, message in sorted({(event.subject, str(event.details.get("message", ""))) for event in errors}):
+    for subject, message in sorted({(event.subject, event.details.get("message", "")) for event in errors}):
         yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
 
 
 def _pod_id(event: ClusterEvent) -> str:
-    return str(event.details.get("uid") or event.subject)
+    return event.details.get("uid") or event.subject
 
 
 def workload_of(event: ClusterEvent) -> str:
@@ -250,27 +245,9 @@ def workload_of(event: ClusterEvent) -> str:
     return f"{namespace}/{owner}"
 
 
-def read_patch_status(events: Iterable[ClusterEvent]) -> PatchSurvival | None:
-    """Return the last recorded state of the declared patches, if any."""
-    reports = [event for event in events if event.type == PATCHES_CHECKED]
-    if not reports:
-        return None
-    details = reports[-1].details
-    return PatchSurvival(
-        _parse_count(details.get("declared")),
-        _parse_count(details.get("before")),
-        str(details.get("lost", "")),
-        str(details.get("message", "")),
-    )
-
-
-def _parse_count(text: object) -> int:
-    return int(text) if isinstance(text, str) and text.isdecimal() else 0
-
-
-def check_patches(drill: Drill, status: PatchSurvival | None) -> Iterator[VerdictFinding]:
+def check_patches(drill: Drill, status: PatchSurvival | None) -> Iterator[Finding]:
     """Yield findings about lost patches, if the scenario requires the patches to survive."""
-    if PATCHES_KEPT not in drill.hold:
+    if PATCHES_KEPT not in drill.invariants:
         return
     if status is None or status.error:
         reason = f": {status.error}" if status else ""

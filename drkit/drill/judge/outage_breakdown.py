@@ -14,7 +14,6 @@ A short time from there to the first success is reconnection. All other time is 
 
 from __future__ import annotations
 
-import math
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,10 +22,11 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
+from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.judge.entries import SentRequest
 from drkit.drill.judge.event_times import FaultHistory, TimedEvent, find_promotions, find_rescheduled_pods, workload_of
-from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE, Drill, Probe, RequestPath
+from drkit.drill.resolved_scenario import SQL_KINDS, SQL_READ, Drill, Probe, RequestPath
 from drkit.drill.verdict import (
     BALANCER,
     DETECTION,
@@ -40,7 +40,6 @@ from drkit.drill.verdict import (
     OutagePart,
 )
 
-_SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 _FAILURE_TAINTS = ("not-ready", "unreachable")
 _STATUS_LAG_SECONDS, _WATCH_LAG_SECONDS = 1.0, 0.5
 """How long after the first success an event may be observed and still count as its cause.
@@ -127,7 +126,7 @@ class _CauseSearch:
 
     def _candidates(self) -> Iterator[tuple[str, TimedEvent]]:
         for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
-            slack = _STATUS_LAG_SECONDS if name == PROMOTION and self.kind in _SQL_KINDS else _WATCH_LAG_SECONDS
+            slack = _STATUS_LAG_SECONDS if name == PROMOTION and self.kind in SQL_KINDS else _WATCH_LAG_SECONDS
             if timed := self._latest(name, self.end + slack):
                 yield name, timed
         for wait in self._on_path(self.events.ends[REPLICATION]):
@@ -146,7 +145,7 @@ class _CauseSearch:
         return None
 
     def _steps_until(self, name: str, timed: TimedEvent) -> Iterator[_Step]:
-        promoted = self._latest(PROMOTION, timed.at) if name == ENDPOINTS and self.kind in _SQL_KINDS else None
+        promoted = self._latest(PROMOTION, timed.at) if name == ENDPOINTS and self.kind in SQL_KINDS else None
         if promoted is not None:
             yield from self._steps_until(PROMOTION, promoted)
         elif name != BALANCER:
@@ -164,14 +163,14 @@ class _CauseSearch:
         return OTHER, at, f"no failure detection was observed before {name}"
 
     def _wait_steps(self, wait: TimedEvent) -> Iterator[_Step]:
-        began, details = wait_start(wait), wait.event.details
-        promoted = self._latest(PROMOTION, began + _SAMPLING_ERROR_SECONDS)
+        started, details = wait_start(wait), wait.event.details
+        promoted = self._latest(PROMOTION, started + _SAMPLING_ERROR_SECONDS)
         if promoted is not None:
             yield from self._steps_until(PROMOTION, promoted)
-        if promoted is not None and self._is_reconnection(PROMOTION, promoted.at, began):
-            yield RECONNECTION, began, "until the first request reached the new primary"
-        elif began - self.outage.first_failure > _SAMPLING_ERROR_SECONDS:
-            yield OTHER, began, f"no session was seen waiting yet{self._errors_suffix}"
+        if promoted is not None and self._is_reconnection(PROMOTION, promoted.at, started):
+            yield RECONNECTION, started, "until the first request reached the new primary"
+        elif started - self.outage.first_failure > _SAMPLING_ERROR_SECONDS:
+            yield OTHER, started, f"no session was seen waiting yet{self._errors_suffix}"
         name = REPLICATION if details.get("event") == SYNC_REP else OTHER
         evidence = f"sessions on {details.get('instance')} waited for {details.get('event')}{self._errors_suffix}"
         yield name, wait.at, evidence
@@ -216,7 +215,7 @@ def _was_targeted(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
 
 def _is_detection(timed: TimedEvent, targets: AbstractSet[str]) -> bool:
     if timed.kind == record.NODE_TAINTED:
-        taint = str(timed.event.details.get("taint", ""))
+        taint = timed.event.details.get("taint", "")
         return timed.event.subject in targets and (not taint or any(key in taint for key in _FAILURE_TAINTS))
     if timed.kind in {record.POD_NOT_READY, record.POD_DELETED, record.POD_REMOVED}:  # pods come and go all the time
         return bool({timed.node, timed.event.subject} & targets)
@@ -228,7 +227,7 @@ def _contiguous_parts(begin: float, end: float, steps: Sequence[_Step]) -> Itera
     for name, until, description in steps:
         ended = min(max(at, until), end)
         if ended > at:
-            yield OutagePart(name, at, ended, description)
+            yield OutagePart(name=name, started=at, ended=ended, evidence=description)
         at = ended
 
 
@@ -239,13 +238,13 @@ def is_on_path(timed: TimedEvent, path: RequestPath) -> bool:
         case record.TARGET_UNHEALTHY:
             return subject.rpartition(":")[2] in path.ports
         case record.ENDPOINT_REMOVED:
-            return subject in path.services
+            return Ref.parse(subject) in path.services
         case record.NEW_PRIMARY | record.FAILING_OVER | record.WAIT_ENDED:
-            return subject in path.databases
+            return Ref.parse(subject) in path.databases
         case record.NODE_NOT_READY | record.NODE_TAINTED:
             return True
     workload = workload_of(timed.event).split("/")
-    return f"{workload[0]}/{workload[-1]}" in (path.lost if timed.kind == record.POD_READY else path.workloads)
+    return Ref(workload[0], workload[-1]) in (path.lost if timed.kind == record.POD_READY else path.workloads)
 
 
 def errors_fit_cause(errors: Sequence[str], cause: str) -> bool:
@@ -268,18 +267,14 @@ def blocks_probe(wait: TimedEvent, kind: str, path: RequestPath, errors: Iterabl
     """Return whether the sessions that waited are the probe's own, or took the connections that it needs."""
     if any(_NO_SLOTS.match(error) for error in errors):
         return True
-    clients = record.PROBES if kind in _SQL_KINDS else record.APPLICATIONS
+    clients = record.PROBES if kind in SQL_KINDS else record.APPLICATIONS
     # A read commits nothing. It waits only if the writes have filled its pool.
     return wait.event.details.get("clients") == clients and (kind != SQL_READ or path.pooled)
 
 
 def wait_start(wait: TimedEvent) -> float:
-    """Return when a wait began, in seconds since the start of the record."""
-    try:
-        seconds = float(str(wait.event.details.get("seconds")))
-    except ValueError:
-        return wait.at
-    return round(wait.at - seconds, 6) if 0 <= seconds < math.inf else wait.at
+    """Return when a wait started, in seconds since the start of the record."""
+    return round(wait.at - max(0.0, float(wait.event.details["seconds"])), 6)
 
 
 def waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:

@@ -10,10 +10,11 @@ from dataclasses import KW_ONLY, dataclass
 from itertools import accumulate
 from operator import attrgetter
 
+from drkit.common.findings import Finding
 from drkit.drill.judge.entries import SentRequest, UnsentRequest
 from drkit.drill.record import FAILED, UNKNOWN
 from drkit.drill.resolved_scenario import CONTROL, Drill, Probe, series_name
-from drkit.drill.verdict import Outage, ProbeSeries, VerdictFinding, exceeded, format_seconds, note
+from drkit.drill.verdict import Outage, ProbeSeries, exceeded, format_seconds, note
 
 LATE_SECONDS = 0.010
 """How late a request may be sent and still count as on schedule."""
@@ -192,21 +193,14 @@ def summarize_series(
     requests: Sequence[SentRequest],
     outages: Sequence[Outage],
     skipped: Sequence[UnsentRequest] = (),
-    predicted: object = None,
 ) -> ProbeSeries:
-    """Return the statistics of one series.
-
-    Args:
-        requests: sorted by due time, like ``skipped``.
-        predicted: the probe's prediction from the record's begin entry.
-    """
+    """Return the statistics of one series. ``requests`` and ``skipped`` are sorted by due time."""
     probe = spec.probe
     latencies = sorted(
         [*(request.at - request.due for request in requests if request.ok), *_skipped_latencies(requests, skipped)]
     )
     late = [*(request.lateness for request in requests), *(request.lateness for request in skipped)]
     longest = max((outage.seconds for outage in outages), default=0.0)
-    seconds, error = _parse_prediction(predicted)
     return ProbeSeries(
         probe=probe.name,
         kind=probe.kind,
@@ -223,8 +217,6 @@ def summarize_series(
         lateness_p99=percentile(sorted(late), 0.99),
         latency_p50=percentile(latencies, 0.5),
         latency_p99=percentile(latencies, 0.99),
-        predicted=seconds,
-        predicted_error=error,
         skipped=len(skipped),
     )
 
@@ -253,16 +245,7 @@ def _seconds_beyond_window(probe: Probe, outages: Sequence[Outage]) -> float:
     return max(beyond, probe.every) if ongoing else beyond
 
 
-def _parse_prediction(data: object) -> tuple[float | None, float | None]:
-    if not isinstance(data, dict):
-        return None, None
-    seconds, error = data.get("seconds"), data.get("error")
-    if not isinstance(seconds, int | float):
-        return None, None
-    return float(seconds), float(error) if isinstance(error, int | float) else None
-
-
-def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
+def check_window(name: str, series: ProbeSeries) -> Iterator[Finding]:
     """Yield findings if a series exceeded its window or came within the measurement error of it."""
     if series.beyond is None or series.window is None:
         return

@@ -8,35 +8,30 @@ from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
 
+from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.drill.judge.entries import GroupedEntries, SentRequest, UnsentRequest
 from drkit.drill.judge.event_times import FaultHistory
 from drkit.drill.judge.outages import LATE_SECONDS, ExpectedSeries, percentile
 from drkit.drill.record import BEFORE, DONE, SteadyStateCheck
 from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED, Drill
-from drkit.drill.verdict import Outage, VerdictFinding, format_count, format_seconds, invalid, note
+from drkit.drill.verdict import Outage, format_count, format_seconds, invalid, note
 
 _MAX_LISTED_PROBLEMS = 3
 _CPU_BUDGET_CORES = 0.5
-_CLOCK_TOLERANCE_SECONDS = 0.001
-"""How early a request may appear to be sent, due to clock resolution."""
 _SUSPEND_THRESHOLD_SECONDS = 0.1
 """Smaller differences come from reading two clocks one after the other."""
 _STOPPING_SECONDS = 1.0
 """How long a prober may take to stop all its probes."""
 
 
-def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) -> Iterator[VerdictFinding]:
+def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) -> Iterator[Finding]:
     """Yield findings about the validity of the run as a whole."""
     end = grouped.end
     if end is None:
         yield invalid("the record was truncated: it has no end entry")
     elif end.outcome != DONE:
         yield invalid(f"the drill was {end.outcome}{f': {end.message}' if end.message else ''}")
-    elif _last_due(grouped) > end.at:
-        yield invalid(
-            f"requests continue {format_seconds(_last_due(grouped) - end.at)} after the end: the record is damaged"
-        )
     yield from _validate_injection(_last_steady_check(grouped.steady, faults), faults)
     if not drill.injections:
         yield invalid("the drill has no fault")
@@ -52,9 +47,9 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
             )
 
 
-def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -> Iterator[VerdictFinding]:
+def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -> Iterator[Finding]:
     """Yield a failed steady state first, because it is the cause of what follows."""
-    if steady is not None and not steady.holds:
+    if steady is not None and not steady.healthy:
         problems = "; ".join(first_lines(steady.message.split("; "), _MAX_LISTED_PROBLEMS))
         detail = f": {problems}" if problems else ""
         if faults.first_sent is None:
@@ -64,16 +59,13 @@ def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -
     yield from _validate_faults(faults)
 
 
-def _validate_faults(faults: FaultHistory) -> Iterator[VerdictFinding]:
+def _validate_faults(faults: FaultHistory) -> Iterator[Finding]:
     yield from (invalid(message) for message in faults.unconfirmed)
     for name in faults.ended_early:
         yield invalid(
             f"{name} ended at an unknown time before its revert: the machine restarted, the kernel"
             " ended it, the revert timer fired, or it was reverted manually"
         )
-    for fault in faults.observed:
-        if fault.sent is not None and fault.reverted is not None and fault.reverted < fault.sent:
-            yield invalid(f"{fault.fault} of {fault.target} was reverted before it was sent: the record is damaged")
 
 
 @dataclass(frozen=True)
@@ -112,13 +104,12 @@ def validate_series(
     skipped: Sequence[UnsentRequest],
     first_error: str,
     times: RunTimes,
-) -> Iterator[VerdictFinding]:
+) -> Iterator[Finding]:
     """Yield findings about the validity of a series. ``requests`` and ``skipped`` are sorted by due time."""
     if not requests:
         yield invalid(f"{spec.name} sent no requests")
         return
     yield from _check_gaps(spec, requests, skipped, times)
-    yield from _check_timestamps(spec, requests, skipped)
     if spec.probe.kind == CONTROL:
         failed = sum(not request.ok for request in requests)
         if failed:
@@ -148,9 +139,7 @@ def _last_steady_check(steady: Sequence[SteadyStateCheck], faults: FaultHistory)
     )
 
 
-def _check_steady_state(
-    spec: ExpectedSeries, requests: Sequence[SentRequest], times: RunTimes
-) -> Iterator[VerdictFinding]:
+def _check_steady_state(spec: ExpectedSeries, requests: Sequence[SentRequest], times: RunTimes) -> Iterator[Finding]:
     if times.fault_sent is None:
         return
     before = [request for request in requests if request.at <= times.fault_sent]
@@ -160,14 +149,14 @@ def _check_steady_state(
     violations = [request for request in failed if request.due >= times.steady_since]
     if violations:
         yield invalid(
-            f"the steady state did not hold: {spec.name} failed {format_count(len(violations), 'time')}"
+            f"the steady state did not invariants: {spec.name} failed {format_count(len(violations), 'time')}"
             f" before the fault, last {format_seconds(times.fault_sent - violations[-1].due)} before it"
         )
     elif failed:
         yield note(f"{spec.name} failed {format_count(len(failed), 'time')} before its steady state had started")
 
 
-def _check_resolution(spec: ExpectedSeries) -> Iterator[VerdictFinding]:
+def _check_resolution(spec: ExpectedSeries) -> Iterator[Finding]:
     window, interval = spec.probe.window, spec.probe.every
     if window and window < interval:
         yield invalid(
@@ -176,7 +165,7 @@ def _check_resolution(spec: ExpectedSeries) -> Iterator[VerdictFinding]:
         )
 
 
-def _check_lateness(spec: ExpectedSeries, requests: Sequence[SentRequest | UnsentRequest]) -> Iterator[VerdictFinding]:
+def _check_lateness(spec: ExpectedSeries, requests: Sequence[SentRequest | UnsentRequest]) -> Iterator[Finding]:
     late = sorted(request.lateness for request in requests)
     p99, worst = percentile(late, 0.99), late[-1]
     if p99 >= LATE_SECONDS:
@@ -195,29 +184,9 @@ def _check_lateness(spec: ExpectedSeries, requests: Sequence[SentRequest | Unsen
         )
 
 
-def _check_timestamps(
-    spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest]
-) -> Iterator[VerdictFinding]:
-    """Detect impossible times: a response before its request, or a due time that is off schedule."""
-    first, interval = requests[0], spec.probe.every
-    scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
-    impossible = [
-        request.number
-        for request in scheduled
-        if request.lateness < -_CLOCK_TOLERANCE_SECONDS
-        or abs(request.due - first.due - (request.number - first.number) * interval) > _CLOCK_TOLERANCE_SECONDS
-        or (isinstance(request, SentRequest) and request.at < request.sent)
-    ]
-    if impossible:
-        yield invalid(
-            f"{format_count(len(impossible), 'request')} of {spec.name} have impossible times,"
-            f" starting at number {impossible[0]}: the record is damaged"
-        )
-
-
 def _note_skipped(
     spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest]
-) -> Iterator[VerdictFinding]:
+) -> Iterator[Finding]:
     """Note skipped requests, because little is known about the target during that time."""
     if not skipped:
         return
@@ -234,17 +203,15 @@ def _note_skipped(
 
 def _check_gaps(
     spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest], times: RunTimes
-) -> Iterator[VerdictFinding]:
-    """Detect requests that are missing from the record or recorded twice."""
-    missing, first_missing, duplicates = 0, 0, 0
+) -> Iterator[Finding]:
+    """Detect requests that are missing from the record."""
+    missing, first_missing = 0, 0
     interval, timeout = spec.probe.every, spec.probe.timeout
     scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
     ordered = sorted(scheduled, key=lambda request: request.number)
     for earlier, later in pairwise(ordered):
         absent = later.number - earlier.number - 1
-        if absent < 0:
-            duplicates += 1
-        elif absent:
+        if absent > 0:
             # Requests still in flight at the end of the record are not missing.
             finished = int((times.ended - timeout - earlier.due) / interval)
             dropped = max(0, min(absent, finished))
@@ -256,8 +223,6 @@ def _check_gaps(
             f"the prober starved: {format_count(missing, 'request')} of {spec.name} never sent,"
             f" starting at number {first_missing}"
         )
-    if duplicates:
-        yield invalid(f"{format_count(duplicates, 'request')} of {spec.name} recorded twice: the record is damaged")
     newest = max(request.due for request in scheduled)
     slack = interval + timeout
     if times.reverted is not None and newest < times.reverted - slack:
@@ -279,9 +244,7 @@ def without_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest
     return requests if via_faulted_node else [request for request in requests if not request.tunnel_failed]
 
 
-def check_tunnel_failures(
-    spec: ExpectedSeries, requests: Sequence[SentRequest], since: float
-) -> Iterator[VerdictFinding]:
+def check_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest], since: float) -> Iterator[Finding]:
     """Yield a finding if tunnel failures left the target unobserved."""
     delivered = without_tunnel_failures(spec, requests)
     if len(delivered) == len(requests):
@@ -296,7 +259,7 @@ def check_tunnel_failures(
 
 def check_adjacent_tunnel_failures(
     spec: ExpectedSeries, requests: Sequence[SentRequest], outages: Sequence[Outage]
-) -> Iterator[VerdictFinding]:
+) -> Iterator[Finding]:
     """Yield a finding for each outage that an adjacent tunnel failure makes impossible to judge.
 
     ``requests`` must include the tunnel failures and be sorted by due time.

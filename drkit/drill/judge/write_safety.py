@@ -6,22 +6,13 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any
 
+from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.drill.judge.entries import GroupedEntries, WriteAttempt
 from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE, Drill
-from drkit.drill.verdict import (
-    VerdictFinding,
-    WriteSummary,
-    exceeded,
-    format_count,
-    format_seconds,
-    invalid,
-    lost,
-    note,
-)
+from drkit.drill.verdict import WriteSummary, exceeded, format_count, format_seconds, invalid, lost, note
 
 PRIMARY = "primary"
 _MAX_LISTED_ROWS = 10
@@ -33,7 +24,7 @@ class LedgerCheck:
     """A probe's write ledger with the findings about it."""
 
     ledger: WriteSummary
-    findings: tuple[VerdictFinding, ...]
+    findings: tuple[Finding, ...]
 
 
 def check_ledgers(drill: Drill, grouped: GroupedEntries) -> list[LedgerCheck]:
@@ -62,11 +53,11 @@ def check_ledgers(drill: Drill, grouped: GroupedEntries) -> list[LedgerCheck]:
     ]
 
 
-def check_has_write_probe(drill: Drill) -> Iterator[VerdictFinding]:
+def check_has_write_probe(drill: Drill) -> Iterator[Finding]:
     """Yield a finding for each requirement on writes, if the drill has no probe that writes."""
     if not any(probe.kind == SQL_WRITE for probe in drill.probes):
         for invariant in (NOTHING_LOST, ONE_PRIMARY):
-            if invariant in drill.hold:
+            if invariant in drill.invariants:
                 yield invalid(f"cannot check '{invariant}': the drill has no sql-write probe")
 
 
@@ -128,12 +119,12 @@ def _unchecked_instances(rows: Sequence[InstanceRows]) -> tuple[str, ...]:
 
 def _duplicated_rows(rows: Sequence[InstanceRows]) -> tuple[int, ...]:
     counts = (pair for entry in rows if not entry.message for pair in entry.duplicates.items())
-    return tuple(sorted({int(row) for row, count in counts if count > 1}))
+    return tuple(sorted({row for row, count in counts if count > 1}))
 
 
 def _report_lost_rows(
     ledger: WriteSummary, missing: dict[str, list[int]], rows: Sequence[InstanceRows], anywhere: RowSet
-) -> Iterator[VerdictFinding]:
+) -> Iterator[Finding]:
     """Report rows that are missing everywhere, then on the primary, then only on a replica."""
     of_total = f"of {ledger.acknowledged} acknowledged writes of {ledger.probe}"
     nowhere = {row for row in ledger.lost if row not in anywhere}
@@ -150,7 +141,7 @@ def _report_lost_rows(
             reported |= absent
 
 
-def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[InstanceRows]) -> Iterator[VerdictFinding]:
+def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[InstanceRows]) -> Iterator[Finding]:
     """Yield a finding for each reason why the loss of writes cannot be ruled out."""
     reasons = [f"{entry.instance} could not be queried: {entry.message}" for entry in rows if entry.message]
     if not ledger.acknowledged:
@@ -160,12 +151,12 @@ def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[Instanc
     elif not _primary_names(rows):
         behind = max((absent for _, absent in ledger.missing), default=0)
         reasons.append(f"no primary was queried{f', and a replica is missing {behind} rows' if behind else ''}")
-    finding = invalid if NOTHING_LOST in drill.hold else note
+    finding = invalid if NOTHING_LOST in drill.invariants else note
     yield from (finding(f"cannot determine whether writes of {ledger.probe} are lost: {reason}") for reason in reasons)
 
 
-def _check_single_primary(drill: Drill, ledger: WriteSummary) -> Iterator[VerdictFinding]:
-    required = ONE_PRIMARY in drill.hold
+def _check_single_primary(drill: Drill, ledger: WriteSummary) -> Iterator[Finding]:
+    required = ONE_PRIMARY in drill.invariants
     finding = exceeded if required else note
     if ledger.two_primaries:
         yield finding(f"two primaries: {ledger.two_primaries}")
@@ -173,7 +164,7 @@ def _check_single_primary(drill: Drill, ledger: WriteSummary) -> Iterator[Verdic
         yield invalid(f"cannot rule out two primaries: no write of {ledger.probe} names the acknowledging server")
 
 
-def _note_anomalies(ledger: WriteSummary, failed_but_committed: int) -> Iterator[VerdictFinding]:
+def _note_anomalies(ledger: WriteSummary, failed_but_committed: int) -> Iterator[Finding]:
     name = ledger.probe
     if failed_but_committed:
         yield note(f"{format_count(failed_but_committed, 'write')} of {name} committed despite an error")
@@ -255,17 +246,12 @@ class RowSet:
     """A set of row numbers, stored as closed ranges.
 
     The ranges may overlap and come in any order. A range that ends before it starts is empty.
-
-    Raises:
-        ValueError: a bound is not an integer.
     """
 
-    def __init__(self, ranges: Iterable[tuple[Any, Any]]) -> None:
+    def __init__(self, ranges: Iterable[tuple[int, int]]) -> None:
         self._firsts: list[int] = []
         self._lasts: list[int] = []
         for first, last in sorted(ranges):
-            if not (isinstance(first, int) and isinstance(last, int)):
-                raise ValueError(f"invalid rows from {first!r} to {last!r}")  # noqa: TRY004 - damaged input data
             if last < first:
                 continue
             if self._lasts and first <= self._lasts[-1] + 1:

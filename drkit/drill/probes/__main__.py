@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import os
 import resource
 import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, register_secret
@@ -28,7 +26,7 @@ from drkit.drill.probes.network_clients import (
     create_control_client,
     create_kube_api_client,
 )
-from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
+from drkit.drill.probes.open_loop import ProberNotice, RecordWriter, SeriesRunner, build_timetables
 from drkit.drill.probes.probe_client import Address, LocalProberError, ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import (
     ConfiguredProbe,
@@ -38,6 +36,7 @@ from drkit.drill.probes.prober_config import (
     KubeApiRequest,
     ProberConfig,
     TcpRequest,
+    TunnelUpdate,
 )
 from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
 from drkit.drill.record import ProberUsage, Recorder
@@ -77,8 +76,8 @@ def create_client(spec: ConfiguredProbe, tunnels: TunnelAddresses, parent: Addre
     )
 
 
-def _notify_parent(**message: Any) -> None:
-    os.write(1, (json.dumps(message, separators=(",", ":")) + "\n").encode())
+def _notify_parent(notice: ProberNotice) -> None:
+    os.write(1, f"{notice.model_dump_json()}\n".encode())
 
 
 def _raise_priority() -> None:
@@ -102,7 +101,9 @@ class _ProbeRunner:
         self._loop = asyncio.get_running_loop()
         self._recorder = recorder
         self._fatal_error: asyncio.Future[None] = self._loop.create_future()
-        self._tunnels = TunnelAddresses(dict(config.tunnels), lambda tunnel: _notify_parent(broken=tunnel))
+        self._tunnels = TunnelAddresses(
+            dict(config.tunnels), lambda tunnel: _notify_parent(ProberNotice(broken_tunnel=tunnel))
+        )
         clients = {spec.probe.name: create_client(spec, self._tunnels, config.control) for spec in config.specs}
         _raise_priority()
         self._writer = RecordWriter(recorder, self._fail_threadsafe)
@@ -115,7 +116,7 @@ class _ProbeRunner:
         probes = {spec.probe.name: spec.probe for spec in config.specs}
         write_flags = [(spec.probe, clients[spec.probe.name].writes) for spec in config.specs]
         schedule = build_timetables(write_flags, self._recorder.at() + _START_DELAY_SECONDS)
-        _notify_parent(series=[vars(timetable) for timetable in schedule])
+        _notify_parent(ProberNotice(series=tuple(schedule)))
         return [
             SeriesRunner(
                 timetable,
@@ -132,7 +133,7 @@ class _ProbeRunner:
     def _on_series_started(self) -> None:
         self._not_started -= 1
         if not self._not_started:
-            _notify_parent(started=self._recorder.at())
+            _notify_parent(ProberNotice(started=self._recorder.at()))
 
     def _fail(self, error: BaseException) -> None:
         if not self._fatal_error.done():
@@ -168,9 +169,8 @@ class _ProbeRunner:
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
         while line := await reader.readline():
-            message = json.loads(line)
-            address = message["address"]
-            self._tunnels.addresses[message["tunnel"]] = None if address is None else (address[0], address[1])
+            update = TunnelUpdate.model_validate_json(line)
+            self._tunnels.addresses[update.tunnel] = update.address
 
     def finish(self) -> None:
         """Flush the record and raise the fatal error, if there was one."""
@@ -184,18 +184,18 @@ async def _main() -> None:
     reader = asyncio.StreamReader(limit=MAX_CONFIG_BYTES)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    config = prober_config.config_from_json(await reader.readline())
+    config = ProberConfig.model_validate_json(await reader.readline())
     for secret in prober_config.config_secrets(config):
         register_secret(secret)
-    with Recorder(config.record, config.start) as recorder:
-        runner = _ProbeRunner(config, recorder)
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(*_GC_THRESHOLDS)
-        try:
-            await runner.run(reader)
-        finally:
-            runner.finish()
+    recorder = Recorder(config.record, config.start)
+    runner = _ProbeRunner(config, recorder)
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)
+    try:
+        await runner.run(reader)
+    finally:
+        runner.finish()
 
 
 def main() -> int:

@@ -24,6 +24,7 @@ from dataclasses import KW_ONLY, dataclass
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
+from drkit.common.values import Value
 from drkit.drill.probes.probe_client import ProbeClient, ProbeConnection, ProbeReply, RequestFailed, failure_reason
 from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult, RecordEntry, Recorder, SkippedRequest
 
@@ -87,6 +88,15 @@ class Timetable:
         return max(0, math.floor((at - self.first) / self.every) + 1)
 
 
+class ProberNotice(Value):
+    """A message from the prober to its parent. One of the fields is set."""
+
+    series: tuple[Timetable, ...] = ()
+    started: float | None = None
+    """The time by which every series had sent a request."""
+    broken_tunnel: str = ""
+
+
 class RecordWriter:
     """A thread that writes entries in order, so that a slow disk delays no request.
 
@@ -112,11 +122,9 @@ class RecordWriter:
     def _run(self) -> None:
         try:
             while batch := self._next_batch():
-                last = len(batch) - 1
                 # One fsync covers the whole batch.
                 durably = any(needs_sync for _, needs_sync in batch)
-                for index, (entry, _) in enumerate(batch):
-                    self._recorder.write(entry, durably=durably and index == last)
+                self._recorder.write(*(entry for entry, _ in batch), durably=durably)
         except OSError as error:
             self._on_error(error)
 

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.connection import scram_verifier
 from drkit.cluster.sql.pod_client import PodClient
@@ -25,6 +24,8 @@ from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed, quote
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
+from drkit.common.values import Ref
+from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.drill.record import InstanceRows, Recorder
 
 ROLE = "drkit_drill"
@@ -33,7 +34,6 @@ _ITERATIONS = 16
 """A random password of 192 bits needs no stretching. With the usual 4096, every login would stall the prober."""
 _SALT_BYTES = 16
 _MAINTENANCE_DATABASE = "postgres"
-_PRIMARY_POLL_SECONDS = 1.0
 
 
 DATABASE = "drkit_drill"
@@ -53,7 +53,7 @@ _LEFTOVERS_QUERY = f"""select from pg_catalog.pg_database where datname = '{DATA
  union all select from pg_catalog.pg_roles where rolname = '{ROLE}'"""  # noqa: S608 - constants
 
 
-def create_database(kube: KubeClient, cluster: PostgresCluster) -> str:
+def create_database(kube: KubeClient, cluster: Ref) -> str:
     """Create the database, role and table, replacing leftovers, and return the role's password.
 
     Raises:
@@ -73,7 +73,7 @@ def create_database(kube: KubeClient, cluster: PostgresCluster) -> str:
     return password
 
 
-def drop_database(kube: KubeClient, cluster: PostgresCluster) -> None:
+def drop_database(kube: KubeClient, cluster: Ref) -> None:
     """Drop the database and role if they exist.
 
     Raises:
@@ -107,7 +107,7 @@ def _drop(session: ManagedSession) -> None:
 
 
 @contextmanager
-def _session(kube: KubeClient, cluster: PostgresCluster, database: str) -> Iterator[ManagedSession]:
+def _session(kube: KubeClient, cluster: Ref, database: str) -> Iterator[ManagedSession]:
     """Open a superuser session on the primary, waiting until it accepts writes after a failover."""
     session = _connect_to_primary(kube, cluster, database)
     try:
@@ -118,9 +118,8 @@ def _session(kube: KubeClient, cluster: PostgresCluster, database: str) -> Itera
         session.close()
 
 
-def _connect_to_primary(kube: KubeClient, cluster: PostgresCluster, database: str) -> ManagedSession:
-    deadline = time.monotonic() + cnpg.WAIT_SECONDS
-    while True:
+def _connect_to_primary(kube: KubeClient, cluster: Ref, database: str) -> ManagedSession:
+    def attempt() -> ManagedSession:
         instance = cnpg.wait_for_instance(kube, cluster, "primary")
         session = PodClient(kube, cluster.namespace, instance.pod, database).connect()
         try:
@@ -131,11 +130,10 @@ def _connect_to_primary(kube: KubeClient, cluster: PostgresCluster, database: st
         if row is not None and not row[0]:
             return session
         session.close()
-        if time.monotonic() > deadline:
-            raise SourceFailed(
-                f"{cluster}: its primary {instance.pod} does not accept writes", "check kubectl get pods"
-            )
-        process.pause(_PRIMARY_POLL_SECONDS)
+        raise NotReady(f"{instance.pod} does not accept writes")
+
+    subject, hint = f"the primary of {cluster}", "check kubectl get pods"
+    return wait_for(subject, attempt, seconds=cnpg.WAIT_SECONDS, error=SourceFailed, hint=hint)
 
 
 class InstanceAccess(Protocol):
@@ -164,17 +162,17 @@ class _InstanceState:
     error: str = ""
 
 
-def compact_rows(counts: Iterable[tuple[int, int]]) -> tuple[tuple[tuple[int, int], ...], dict[str, int]]:
+def compact_rows(counts: Iterable[tuple[int, int]]) -> tuple[tuple[tuple[int, int], ...], dict[int, int]]:
     """Return row numbers as closed ranges, and the counts of duplicated numbers.
 
     Args:
         counts: pairs of row number and count, sorted by number.
     """
     ranges: list[tuple[int, int]] = []
-    duplicates: dict[str, int] = {}
+    duplicates: dict[int, int] = {}
     for number, count in counts:
         if count > 1:
-            duplicates[str(number)] = count
+            duplicates[number] = count
         if ranges and number == ranges[-1][1] + 1:
             ranges[-1] = ranges[-1][0], number
         else:
@@ -198,16 +196,16 @@ def read_all_instances(
     """
     deadline = time.monotonic() + timeout
     with ExitStack() as stack:
-        states = [_connect_with_retry(instance, stack, deadline) for instance in instances]
-        _await_replay(states, deadline)
+        states = [_connect_with_retry(instance, stack, deadline - time.monotonic()) for instance in instances]
+        _await_replay(states, deadline - time.monotonic())
         return [_read_rows(recorder.at(), run, probe, state) for probe in probes for state in states]
 
 
-def _connect_with_retry(instance: LedgerInstance, stack: ExitStack, deadline: float) -> _InstanceState:
-    """Retry until the deadline: a restarted kubelet may refuse exec although its node is Ready."""
-    while (state := _connect(instance, stack)).session is None and time.monotonic() < deadline:
-        process.pause(_RETRY_SECONDS)
-    return state
+def _connect_with_retry(instance: LedgerInstance, stack: ExitStack, seconds: float) -> _InstanceState:
+    """Retry, because a restarted kubelet may refuse exec although its node is Ready."""
+    return poll(
+        lambda: _connect(instance, stack), until=lambda state: state.role, seconds=seconds, interval=_RETRY_SECONDS
+    )
 
 
 def _connect(instance: LedgerInstance, stack: ExitStack) -> _InstanceState:
@@ -223,16 +221,17 @@ def _connect(instance: LedgerInstance, stack: ExitStack) -> _InstanceState:
     return state
 
 
-def _await_replay(states: Sequence[_InstanceState], deadline: float) -> None:
-    """Wait for the replicas to catch up, and mark those that miss the deadline as unreadable."""
+def _await_replay(states: Sequence[_InstanceState], seconds: float) -> None:
+    """Wait for the replicas to catch up, and mark those that do not as unreadable."""
     lsn = next((_current_lsn(state) for state in states if state.role == _PRIMARY), None)
-    waiting = [state for state in states if state.role == _REPLICA]
-    while lsn is not None and (waiting := [state for state in waiting if not _has_replayed(state, lsn)]):
-        if time.monotonic() > deadline:
-            for state in waiting:
-                state.session, state.error = None, "it has not caught up with the primary"
-            return
-        process.pause(_POLL_SECONDS)
+    if lsn is None:
+        return
+
+    def find_lagging() -> list[_InstanceState]:
+        return [state for state in states if state.role == _REPLICA and not _has_replayed(state, lsn)]
+
+    for state in poll(find_lagging, until=lambda lagging: not lagging, seconds=seconds, interval=_POLL_SECONDS):
+        state.session, state.error = None, "it has not caught up with the primary"
 
 
 def _current_lsn(primary: _InstanceState) -> str | None:

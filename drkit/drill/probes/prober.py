@@ -5,7 +5,6 @@ The prober never outlives its parent.
 
 from __future__ import annotations
 
-import json
 import socketserver
 import subprocess
 import sys
@@ -17,15 +16,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from pydantic import TypeAdapter
-
 from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
+from drkit.common.values import Value
+from drkit.common.waiting import poll
 from drkit.drill import record
-from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
-from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig
+from drkit.drill.probes.open_loop import ProberNotice, Timetable, unrecorded_writes
+from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig, TunnelUpdate
 
 _START_TIMEOUT_SECONDS = 30.0
 _TUNNEL_RETRY_SECONDS = 1.0
@@ -98,7 +97,6 @@ class ProberProcess:
         self._timetables: list[Timetable] = []
         self._started_at: float | None = None
         self._exited_at: float | None = None
-        self._changed = threading.Condition()
         self._ended = threading.Event()
         self._stopped = False
         self._stdin_lock = threading.Lock()
@@ -111,7 +109,7 @@ class ProberProcess:
     def configure(self) -> None:
         """Start listening to the process and send it the configuration."""
         self._listener.start()
-        self._send(self._config.to_json())
+        self._send(self._config)
 
     def wait_until_started(self, seconds: float = _START_TIMEOUT_SECONDS) -> float:
         """Wait until every series has sent a request, and return that time on the record's clock.
@@ -120,15 +118,17 @@ class ProberProcess:
             ProberFailed: the process died or did not start in time.
             KeyboardInterrupt: a signal was received.
         """
-        deadline = time.monotonic() + seconds
-        while self._started_at is None:
-            self.check_alive()
-            process.check_interrupt()
-            if time.monotonic() > deadline:
-                raise ProberFailed(f"the prober did not start within {seconds:.0f} s", "is this machine overloaded?")
-            with self._changed:
-                self._changed.wait(0.1)
-        return self._started_at
+
+        def start_time() -> float | None:
+            if self._started_at is None:
+                self.check_alive()
+                process.check_interrupt()
+            return self._started_at
+
+        started = poll(start_time, seconds=seconds, interval=0.01)
+        if started is None:
+            raise ProberFailed(f"the prober did not start within {seconds:.0f} s", "is this machine overloaded?")
+        return started
 
     def check_alive(self) -> None:
         """Raise ``ProberFailed`` if the process has exited unexpectedly."""
@@ -169,10 +169,9 @@ class ProberProcess:
     def _record_unknown_writes(self) -> None:
         if all(timetable.row is None for timetable in self._timetables):
             return
-        with record.Recorder(self._config.record, self._config.start) as recorder:
-            exited_at = recorder.at() if self._exited_at is None else round(self._exited_at, 6)
-            for entry in list(unrecorded_writes(record.read_record(recorder.path), self._timetables, exited_at)):
-                recorder.write(entry)
+        recorder = record.Recorder(self._config.record, self._config.start)
+        exited_at = recorder.at() if self._exited_at is None else round(self._exited_at, 6)
+        recorder.write(*unrecorded_writes(record.read_record(recorder.path), self._timetables, exited_at))
 
     def _exit_error(self) -> ProberFailed:
         status = self._child.returncode
@@ -182,29 +181,24 @@ class ProberProcess:
             "the results up to that point are in the record; run the drill again",
         )
 
-    def _send(self, message: bytes) -> None:
+    def _send(self, message: Value) -> None:
         with self._stdin_lock, suppress(BrokenPipeError, ValueError):  # check_alive and stop report a dead process
-            self._stdin.write(message + b"\n")
+            self._stdin.write(message.model_dump_json().encode() + b"\n")
             self._stdin.flush()
 
     def _listen(self) -> None:
         for line in self._stdout:
             if not line.endswith(b"\n"):
                 break  # killed in the middle of a line
-            message = json.loads(line)
-            if "series" in message:
-                self._timetables = TypeAdapter(list[Timetable]).validate_python(message["series"])
-            elif "started" in message:
-                self._started_at = message["started"]
-            elif "broken" in message:
+            notice = ProberNotice.model_validate_json(line)
+            self._timetables += notice.series
+            if notice.started is not None:
+                self._started_at = notice.started
+            if notice.broken_tunnel:
                 threading.Thread(
-                    target=self._reopen_tunnel, args=(message["broken"],), name="tunnel", daemon=True
+                    target=self._reopen_tunnel, args=(notice.broken_tunnel,), name="tunnel", daemon=True
                 ).start()
-            with self._changed:
-                self._changed.notify_all()
         self._exited_at = time.monotonic() - self._config.start
-        with self._changed:
-            self._changed.notify_all()
 
     def _reopen_tunnel(self, tunnel: str) -> None:
         while not self._ended.is_set():
@@ -213,7 +207,7 @@ class ProberProcess:
             except (DrkitError, DeadlineExceeded):
                 self._ended.wait(_TUNNEL_RETRY_SECONDS)
             else:
-                self._send(json.dumps({"tunnel": tunnel, "address": address}).encode())
+                self._send(TunnelUpdate(tunnel=tunnel, address=address))
                 return
 
     def __enter__(self) -> Self:
@@ -245,7 +239,9 @@ def start_prober(
     pool = TunnelPool() if tunnels is None else tunnels
     with ExitStack() as stack:
         echo = stack.enter_context(EchoServer())
-        config = ProberConfig(path.absolute(), record_start, tuple(specs), pool.addresses, echo.address)
+        config = ProberConfig(
+            record=path.absolute(), start=record_start, specs=tuple(specs), tunnels=pool.addresses, control=echo.address
+        )
         child = process.spawn(
             # -P prevents imports from the current directory.
             [sys.executable, "-P", "-m", "drkit.drill.probes"],

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pydantic import ConfigDict, TypeAdapter, with_config
+from pydantic import ConfigDict
 
 from drkit.cluster.kube.kubeconfig import ApiAccess
+from drkit.common.values import Value
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
 
 MIN_SECONDS = 0.001
@@ -132,10 +133,7 @@ class ConfiguredProbe:
             raise ValueError(f"{self.probe.name}: a tunnel always accepts connections: set the response to expect")
 
 
-# The request types differ only in their fields, so extra fields must not match.
-@with_config(ConfigDict(extra="forbid", hide_input_in_errors=True, ser_json_bytes="base64", val_json_bytes="base64"))
-@dataclass(frozen=True)
-class ProberConfig:
+class ProberConfig(Value):
     """Everything that the prober receives at startup.
 
     Attributes:
@@ -144,22 +142,21 @@ class ProberConfig:
         control: the address of the parent's echo server.
     """
 
+    # The request types differ only in their fields, so extra fields must not match.
+    model_config = ConfigDict(extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
+
     record: Path
     start: float
     specs: tuple[ConfiguredProbe, ...]
-    tunnels: Mapping[str, tuple[str, int] | None] = field(default_factory=dict)
+    tunnels: Mapping[str, tuple[str, int] | None] = {}
     control: tuple[str, int] = ("127.0.0.1", 0)
 
-    def to_json(self) -> bytes:
-        return _ADAPTER.dump_json(self)
 
+class TunnelUpdate(Value):
+    """The new local address of a tunnel that the parent has reopened."""
 
-_ADAPTER = TypeAdapter(ProberConfig)
-
-
-def config_from_json(line: bytes) -> ProberConfig:
-    """Parse the output of ``ProberConfig.to_json``."""
-    return _ADAPTER.validate_json(line)
+    tunnel: str
+    address: tuple[str, int]
 
 
 def config_secrets(config: ProberConfig) -> list[str]:

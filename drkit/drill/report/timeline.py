@@ -1,21 +1,28 @@
-"""A drill's timeline as SVG: faults and cluster events on top, then a row for each probe.
+"""The layout of a drill's timeline: faults and cluster events on top, then a row for each probe.
 
-Colors and strokes come from CSS classes, which the page defines for light and dark themes. Failures are drawn taller
-than successes, so the chart does not rely on color alone.
+``templates/drill_timeline.svg`` draws it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from drkit.common.html import TimeAxis
-from drkit.common.text_format import escape_html
 from drkit.drill import record
 from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult, RecordEntry
-from drkit.drill.report import timeline_rows, verdict_text
-from drkit.drill.report.timeline_rows import CHAR_WIDTH, TimelineRow, render_row, truncate_label
-from drkit.drill.verdict import FaultTimes, Verdict
+from drkit.drill.report import verdict_text
+from drkit.drill.report.timeline_rows import (
+    CHAR_WIDTH,
+    LEFT,
+    RIGHT,
+    RequestStrip,
+    TimelineRow,
+    group_requests,
+    truncate_label,
+)
+from drkit.drill.verdict import Verdict
 
 FAILURE, RECOVERY, DECISION = "failure", "recovery", "decision"
 _EVENT_LABELS = {
@@ -42,12 +49,7 @@ _MAX_SUBJECT_LENGTH = 22
 _MERGE_PIXELS = 6.0
 """Events of one kind within this distance share a marker."""
 
-WIDTH = 1080.0
-LEFT, RIGHT = 262.0, 914.0
-"""The ends of the time axis. Labels go to its left and figures to its right."""
-_TOP = 40.0
-_FAULT_HEIGHT, _LANE_HEIGHT, _LANE_MARGIN = 26.0, 18.0, 12.0
-_LANES = 6
+_LANES, _LANE_MARGIN = 6, 12
 
 
 @dataclass(frozen=True)
@@ -97,7 +99,7 @@ def _build_marker(group: Sequence[ClusterEvent], x: float) -> EventMarker:
 
 def _subject_label(event: ClusterEvent) -> str:
     """Return the short name of the event's subject, or of the new primary for a promotion."""
-    name = str(event.details.get("to", event.subject)) if event.type == NEW_PRIMARY else event.subject
+    name = event.details.get("to", event.subject) if event.type == NEW_PRIMARY else event.subject
     return truncate_label(name.rpartition("/")[2], _MAX_SUBJECT_LENGTH)
 
 
@@ -135,125 +137,33 @@ class ChartSpan:
     seconds: float
 
 
-def render_timeline(verdict: Verdict, entries: Sequence[RecordEntry]) -> str:
-    """Render the timeline as SVG. Without the record's ``entries``, the probe strips are empty."""
-    return "\n".join(_Timeline(verdict, entries).lines())
+class DrillTimeline:
+    """The positions of everything in the chart, in pixels. Without the record's ``entries``, the strips are empty."""
 
+    top, fault_height, lane_height = 40, 26, 18
 
-class _Timeline:
     def __init__(self, verdict: Verdict, entries: Sequence[RecordEntry]) -> None:
-        self._verdict = verdict
-        self._origin = verdict_text.time_origin(verdict.faults)
-        self._end = _chart_end(verdict, entries)
-        self._axis = TimeAxis([ChartSpan(-self._origin, self._end)], LEFT, RIGHT)
-        events = [entry for entry in entries if isinstance(entry, ClusterEvent)]
-        self._markers = place_markers(build_markers(events, self._x), _LANES, CHAR_WIDTH, LEFT, RIGHT)
-        self._promotions = [event for event in events if event.type == NEW_PRIMARY]
-        self._lanes_top = _TOP + _FAULT_HEIGHT * len(verdict.faults)
-        lanes = max((placed.lane + 1 for placed in self._markers), default=0)
-        self._rows_top = self._lanes_top + (_LANE_HEIGHT * lanes + _LANE_MARGIN if lanes else 0) + 4
-        by_series = timeline_rows.group_requests(entries)
-        self._rows: list[TimelineRow] = []
-        bottom = self._rows_top
+        self.origin = verdict_text.time_origin(verdict.faults)
+        self.end = _chart_end(verdict, entries)
+        self.axis = TimeAxis([ChartSpan(-self.origin, self.end)], LEFT, RIGHT)
+        self.events = sorted((entry for entry in entries if isinstance(entry, ClusterEvent)), key=attrgetter("at"))
+        self.promotions = [event for event in self.events if event.type == NEW_PRIMARY]
+        self.markers = place_markers(build_markers(self.events, self.x), _LANES, CHAR_WIDTH, LEFT, RIGHT)
+        lanes = max((placed.lane + 1 for placed in self.markers), default=0)
+        self.lanes_top = self.top + self.fault_height * len(verdict.faults)
+        self.rows_top = self.lanes_top + (self.lane_height * lanes + _LANE_MARGIN if lanes else 0) + 4
+        by_series = group_requests(entries)
+        self.outcomes = {request.outcome for strip in by_series.values() for request in strip.requests}
+        self.rows: list[TimelineRow] = []
+        self.bottom = self.rows_top
         for series in verdict.series:
-            requests = by_series.get((series.probe, series.session), timeline_rows.RequestStrip())
-            self._rows.append(render_row(series, requests, bottom, self._x, (LEFT, RIGHT), self._origin))
-            bottom += self._rows[-1].height
-        self._bottom = bottom
+            requests = by_series.get((series.probe, series.session), RequestStrip())
+            self.rows.append(TimelineRow(series, requests, self.bottom, self.x))
+            self.bottom += self.rows[-1].height
 
-    def _x(self, at: float) -> float:
+    def x(self, at: float) -> float:
         """Convert record time to pixels."""
-        return self._axis.x(at - self._origin)
-
-    def lines(self) -> Iterator[str]:
-        height = self._bottom + 8
-        yield (
-            f'<svg viewBox="0 0 {WIDTH:g} {height:g}" width="{WIDTH:g}" height="{height:g}" role="img" '
-            'aria-labelledby="timeline-title timeline-text">'
-        )
-        yield f'<title id="timeline-title">Timeline of the drill {escape_html(self._verdict.scenario)}</title>'
-        yield (
-            f'<desc id="timeline-text">{escape_html(verdict_text.verdict_headline(self._verdict))}. '
-            f"{len(self._rows)} strips over {self._end:.0f} seconds; the same figures are in the tables below.</desc>"
-        )
-        yield from self._bands()
-        yield from self._scale()
-        for number, fault in enumerate(self._verdict.faults):
-            yield from self._fault(fault, _TOP + number * _FAULT_HEIGHT)
-        for promotion in self._promotions:
-            x = self._x(promotion.at)
-            yield f'<line class="promotion" x1="{x:.1f}" y1="{self._rows_top:g}" x2="{x:.1f}" y2="{self._bottom:g}"/>'
-        for number, probe_row in enumerate(self._rows):
-            yield f'<g class="row{"" if number % 2 else " banded"}">'
-            yield from probe_row.lines
-            yield "</g>"
-        yield from self._event_markers()
-        yield "</svg>"
-
-    def _bands(self) -> Iterator[str]:
-        for band in self._rows[::2]:
-            yield f'<rect class="band" x="0" y="{band.top:g}" width="{WIDTH:g}" height="{band.height:g}"/>'
-
-    def _scale(self) -> Iterator[str]:
-        for x, seconds in self._axis.ticks():
-            label = f"{'−' if seconds < 0 else ''}{abs(seconds):g} s"
-            yield f'<line class="grid" x1="{x:.1f}" y1="{_TOP - 8:g}" x2="{x:.1f}" y2="{self._bottom:g}"/>'
-            yield f'<text class="tick" x="{x:.1f}" y="{_TOP - 16:g}" text-anchor="middle">{label}</text>'
-        heading = (
-            "after the first fault" if any(fault.sent is not None for fault in self._verdict.faults) else "seconds"
-        )
-        yield f'<text class="tick" x="16" y="{_TOP - 16:g}">{heading}</text>'
-
-    def _fault(self, fault: FaultTimes, y: float) -> Iterator[str]:
-        """Draw a fault's bar, its phase markers and its shading over the probe rows."""
-        name = f"{fault.fault} {fault.target}"
-        yield (
-            f'<text class="label" x="16" y="{y + 16:g}">{escape_html(truncate_label(name))}'
-            f"<title>{escape_html(name)}</title></text>"
-        )
-        if fault.sent is None:
-            yield f'<text class="tick" x="{WIDTH - 16:g}" y="{y + 16:g}" text-anchor="end">not sent</text>'
-            return
-        left, right = self._x(fault.sent), self._x(self._end if fault.reverted is None else fault.reverted)
-        yield (
-            f'<rect class="shade" x="{left:.1f}" y="{y + 11:g}" width="{right - left:.1f}" '
-            f'height="{self._bottom - y - 11:g}"/>'
-        )
-        yield f'<line class="sent" x1="{left:.1f}" y1="{y + 4:g}" x2="{left:.1f}" y2="{self._bottom:g}"/>'
-        yield f'<rect class="fault" x="{left:.1f}" y="{y + 7:g}" width="{right - left:.1f}" height="8" rx="2"/>'
-        for phase, at, shape in (
-            ("sent", fault.sent, "M{x} {y}l-5 -5v10z"),
-            ("observed", fault.observed, "M{x} {y}m0 -6l5 6l-5 6l-5 -6z"),
-            ("reverted", fault.reverted, "M{x} {y}m-4.5 -4.5h9v9h-9z"),
-        ):
-            if at is not None:
-                path = shape.format(x=f"{self._x(at):.1f}", y=f"{y + 11:g}")
-                tooltip = escape_html(f"{name}: {phase} {verdict_text.format_offset(at, self._origin)}")
-                yield f'<path class="phase {phase}" d="{path}"><title>{tooltip}</title></path>'
-        lasted = f"for {(self._end if fault.reverted is None else fault.reverted) - fault.sent:.1f} s"
-        label = lasted if fault.reverted is not None else "not reverted"
-        yield f'<text class="tick" x="{WIDTH - 16:g}" y="{y + 15:g}" text-anchor="end">{label}</text>'
-
-    def _event_markers(self) -> Iterator[str]:
-        if self._markers:
-            yield f'<text class="label" x="16" y="{self._lanes_top + 16:g}">cluster events</text>'
-        for placed in sorted(self._markers, key=lambda placed: placed.marker.x):
-            x, y = placed.marker.x, self._lanes_top + placed.lane * _LANE_HEIGHT + 12
-            tooltip = "\n".join(_describe_event(event, self._origin) for event in placed.marker.events)
-            yield f'<g class="event {placed.marker.css_class}"><circle cx="{x:.1f}" cy="{y:g}" r="3.5"/>'
-            if placed.anchor:
-                label_x = x + (8 if placed.anchor == "start" else -8)
-                yield (
-                    f'<text class="annotation" x="{label_x:.1f}" y="{y + 4:g}" text-anchor="{placed.anchor}">'
-                    f"{escape_html(placed.marker.label)}</text>"
-                )
-            yield f"<title>{escape_html(tooltip)}</title></g>"
-
-
-def _describe_event(event: ClusterEvent, origin: float) -> str:
-    details = ", ".join(f"{key} {value}" for key, value in event.details.items())
-    text = f"{verdict_text.format_offset(event.at, origin)} {event.subject} {event.type}"
-    return f"{text} ({details})" if details else text
+        return self.axis.x(at - self.origin)
 
 
 def _chart_end(verdict: Verdict, entries: Sequence[RecordEntry]) -> float:

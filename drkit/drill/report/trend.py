@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import KW_ONLY, asdict, dataclass
 from statistics import median
-from typing import Any
 
 from drkit.common.text_format import format_table, printable
+from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.report import verdict_text
-from drkit.drill.verdict import OUTCOMES, ProbeSeries, Verdict, outcome_label, stand_in_caveat
+from drkit.drill.verdict import OUTCOMES, ProbeSeries, Verdict, stand_in_caveat
 
 RECENT_RUNS = 5
 """How many recent valid runs the median and the worst value cover."""
 
 
-@dataclass(frozen=True)
-class TrendRun:
-    """A drill's id, start time (RFC 3339, UTC) and outcome."""
+class TrendRun(Value):
+    """A drill's id, start time and outcome."""
 
     run: str
-    started: str
+    started: PreciseTimestamp
     outcome: str
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrendPoint:
+class TrendPoint(Value):
     """The result of one probe in one run.
 
     Attributes:
@@ -42,8 +39,7 @@ class TrendPoint:
     is_valid: bool
 
 
-@dataclass(frozen=True)
-class TrendLine:
+class TrendLine(Value):
     """The results of one probe over time.
 
     Attributes:
@@ -57,20 +53,19 @@ class TrendLine:
     median: float | None
     worst: float | None
     recent_runs: int
-    _: KW_ONLY
     at_least: bool = False
 
     def format_seconds(self, seconds: float | None) -> str:
         return verdict_text.NO_VALUE if seconds is None else f"{'≥ ' if self.at_least else ''}{seconds:.1f} s"
 
 
-@dataclass(frozen=True)
-class Trend:
+class Trend(Value):
     """A scenario's runs on one cluster, oldest first, with a line for each probe that has a window.
 
     Attributes:
         stand_ins: components that were simulated in any of the runs.
         other_clusters: other clusters whose runs of the scenario are excluded.
+        unreadable: a message for each file that was skipped.
     """
 
     scenario: str
@@ -79,9 +74,7 @@ class Trend:
     cluster: str = ""
     stand_ins: tuple[str, ...] = ()
     other_clusters: tuple[str, ...] = ()
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
+    unreadable: tuple[str, ...] = ()
 
 
 def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
@@ -108,12 +101,12 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
         ]
         lines.append(_build_line(name, points))
     return Trend(
-        scenario,
-        tuple(TrendRun(verdict.run, verdict.started, verdict.outcome) for verdict in runs),
-        tuple(lines),
-        cluster,
-        tuple(sorted({name for verdict in runs for name in verdict.stand_ins})),
-        tuple(sorted({verdict.cluster for verdict in all_runs} - {cluster})),
+        scenario=scenario,
+        runs=tuple(TrendRun(run=verdict.run, started=verdict.started, outcome=verdict.outcome) for verdict in runs),
+        lines=tuple(lines),
+        cluster=cluster,
+        stand_ins=tuple(sorted({name for verdict in runs for name in verdict.stand_ins})),
+        other_clusters=tuple(sorted({verdict.cluster for verdict in all_runs} - {cluster})),
     )
 
 
@@ -136,14 +129,21 @@ def _build_line(name: str, points: Sequence[TrendPoint]) -> TrendLine:
     recent = [point for point in points if point.is_valid][-RECENT_RUNS:]
     seconds = [point.seconds for point in recent]
     middle, worst = (median(seconds), max(seconds)) if seconds else (None, None)
-    return TrendLine(name, tuple(points), middle, worst, len(recent), at_least=not all(point.ended for point in recent))
+    return TrendLine(
+        probe=name,
+        points=tuple(points),
+        median=middle,
+        worst=worst,
+        recent_runs=len(recent),
+        at_least=not all(point.ended for point in recent),
+    )
 
 
 def render_trend(trend: Trend) -> list[str]:
     """Return the lines of ``drill report --trend``: a row per run, newest last, then the statistics."""
     headings = ["RUN", "VERDICT", *(printable(line.probe.upper()) for line in trend.lines)]
     rows = [
-        [printable(run.run), outcome_label(run.outcome), *(_text_cell(line, index) for line in trend.lines)]
+        [printable(run.run), run.outcome, *(_text_cell(line, index) for line in trend.lines)]
         for index, run in enumerate(trend.runs)
     ]
     rows += [
@@ -152,7 +152,8 @@ def render_trend(trend: Trend) -> list[str]:
         ["window", "", *(verdict_text.format_window(line.points[-1].window) for line in trend.lines)],
     ]
     title = f"{trend.scenario} on {trend.cluster}: {trend_headline(trend)}"
-    return [printable(title), *map(printable, trend_notes(trend)), "", *format_table(headings, rows)]
+    skipped = [f"skipped: {problem}" for problem in trend.unreadable]
+    return [printable(title), *map(printable, trend_notes(trend)), "", *format_table(headings, rows), *skipped]
 
 
 def trend_notes(trend: Trend) -> list[str]:
@@ -178,6 +179,6 @@ def format_point(point: TrendPoint) -> str:
 def trend_headline(trend: Trend) -> str:
     """Return a one-line summary of the runs and their outcomes."""
     counts = {outcome: sum(run.outcome == outcome for run in trend.runs) for outcome in OUTCOMES}
-    tallies = ", ".join(f"{count} {outcome_label(outcome)}" for outcome, count in counts.items() if count)
+    tallies = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
     runs = f"{len(trend.runs)} {'run' if len(trend.runs) == 1 else 'runs'}"
     return f"{runs}: {tallies}; median and worst cover the last {RECENT_RUNS} valid runs"

@@ -1,20 +1,18 @@
-"""A verdict as text: the terminal reports of a drill and a suite, and the wording that all reports share."""
+"""A verdict as text: the terminal reports of a drill, and the wording that all reports share."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import KW_ONLY, asdict, dataclass
-from typing import Any
+from dataclasses import KW_ONLY, dataclass
 
-from drkit.common.text_format import first_lines, format_duration, format_table, printable
+from drkit.common.text_format import first_lines, format_table, printable
+from drkit.drill.record import ClusterEvent
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, series_name
 from drkit.drill.verdict import (
     EXCEEDED,
-    EXIT_CODES,
     INVALID,
     LOST,
-    OUTCOMES,
     PASSED,
     FaultTimes,
     Milestone,
@@ -22,82 +20,17 @@ from drkit.drill.verdict import (
     ProbeSeries,
     Verdict,
     WriteSummary,
-    outcome_label,
 )
 
 _SUMMARY_REMARKS = 3
 _INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit runbook drill-refused-or-invalid"
-_PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99", "PREDICTED")
+_PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
 
 
 NO_VALUE = "–"
 _TWO_DIGIT_ERROR_LIMIT = 0.095
 _MAX_LISTED_RANGES = 5
-
-
-@dataclass(frozen=True)
-class SkippedScenario:
-    """A scenario of a suite that produced no verdict, for example because its preflight failed."""
-
-    scenario: str
-    reason: str
-
-
-@dataclass(frozen=True)
-class SuiteResult:
-    """The verdicts of a suite in run order, and the scenarios that were not run."""
-
-    name: str
-    verdicts: tuple[Verdict, ...]
-    not_run: tuple[SkippedScenario, ...] = ()
-
-    @property
-    def outcome(self) -> str:
-        """The worst outcome. An empty suite is invalid."""
-        outcomes = [verdict.outcome for verdict in self.verdicts] + [INVALID] * len(self.not_run)
-        return max(outcomes, key=OUTCOMES.index, default=INVALID)
-
-    @property
-    def exit_code(self) -> int:
-        return EXIT_CODES[self.outcome]
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "suite": self.name,
-            "outcome": self.outcome,
-            "exit_code": self.exit_code,
-            "verdicts": [verdict.as_json() for verdict in self.verdicts],
-            "not_run": [asdict(skipped) for skipped in self.not_run],
-        }
-
-
-def render_suite(suite: SuiteResult) -> list[str]:
-    """Return the lines that summarize a suite, starting with the overall outcome."""
-    rows = [
-        [
-            printable(verdict.scenario),
-            outcome_label(verdict.outcome),
-            format_duration(verdict.ended),
-            verdict_headline(verdict).partition(": ")[2],
-        ]
-        for verdict in suite.verdicts
-    ]
-    rows += [[printable(skipped.scenario), "not run", NO_VALUE, printable(skipped.reason)] for skipped in suite.not_run]
-    return [_suite_headline(suite), "", *format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
-
-
-def _suite_headline(suite: SuiteResult) -> str:
-    counts = [
-        (outcome_label(outcome), sum(verdict.outcome == outcome for verdict in suite.verdicts))
-        for outcome in reversed(OUTCOMES)
-    ]
-    tallies = [f"{count} {outcome}" for outcome, count in [*counts, ("not run", len(suite.not_run))] if count]
-    drills = len(suite.verdicts) + len(suite.not_run)
-    size = f"{drills} {'drill' if drills == 1 else 'drills'}"
-    return printable(
-        f"{outcome_label(suite.outcome)}: suite {suite.name}, {size}{': ' if tallies else ''}{', '.join(tallies)}"
-    )
 
 
 def render_verdict_summary(verdict: Verdict) -> list[str]:
@@ -107,7 +40,7 @@ def render_verdict_summary(verdict: Verdict) -> list[str]:
         verdict_headline(verdict),
         printable(f"drill {verdict.run} on {verdict.cluster}"),
         "",
-        *format_table(_PROBE_HEADINGS[:4], [_probe_row(series)[:4] for series in verdict.series]),
+        *format_table(_PROBE_HEADINGS[:4], [probe_row(series)[:4] for series in verdict.series]),
         "",
         *(_main_cause(verdict) if any(fault.sent is not None for fault in verdict.faults) else ()),
         *first_lines([*remarks, *_note_lines(verdict.notes)], _SUMMARY_REMARKS),
@@ -136,7 +69,7 @@ def render_verdict(verdict: Verdict) -> list[str]:
         *(f"  because {printable(reason)}" for reason in _more_reasons(verdict)),
     ]
     lines += [printable(f"drill {verdict.run} on {verdict.cluster}: {verdict.title}"), ""]
-    lines += format_table(_PROBE_HEADINGS, [_probe_row(series) for series in verdict.series])
+    lines += format_table(_PROBE_HEADINGS, [probe_row(series) for series in verdict.series])
     for section in (
         _fault_lines(verdict),
         _recovery_lines(verdict),
@@ -154,7 +87,8 @@ def _more_reasons(verdict: Verdict) -> Sequence[str]:
     return verdict.reasons if len(verdict.reasons) > 1 else ()
 
 
-def _probe_row(series: ProbeSeries) -> list[str]:
+def probe_row(series: ProbeSeries) -> list[str]:
+    """Return the cells of a series in the table of windows."""
     return [
         printable(series_label(series)),
         format_window(series.window),
@@ -163,7 +97,6 @@ def _probe_row(series: ProbeSeries) -> list[str]:
         format_failures(series),
         format_latency(series, series.latency_p50),
         format_latency(series, series.latency_p99),
-        format_prediction(series),
     ]
 
 
@@ -193,8 +126,8 @@ def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
     for series in verdict.series:
         if outage := longest_outage(series):
             for part in outage.parts:
-                began = format_offset(part.began, origin)
-                cells = (series_label(series), part.name, began, f"{part.seconds:.1f} s", part.evidence)
+                started = format_offset(part.started, origin)
+                cells = (series_label(series), part.name, started, f"{part.seconds:.1f} s", part.evidence)
                 rows.append([printable(cell) for cell in cells])
     if rows:
         yield "breakdown of the longest outages:"
@@ -266,11 +199,6 @@ def format_failures(series: ProbeSeries) -> str:
     return ", ".join([f"{series.failed} of {series.sent}", *extras])
 
 
-def format_prediction(series: ProbeSeries) -> str:
-    """Format the outage predicted from the cluster's settings."""
-    return NO_VALUE if series.predicted is None else format_measurement(series.predicted, series.predicted_error or 0.0)
-
-
 def series_label(series: ProbeSeries) -> str:
     """Return the probe's name, marked if the series used the long-lived session."""
     return series_name(series.probe, session=series.session)
@@ -292,6 +220,11 @@ def format_offset(at: float | None, origin: float) -> str:
 def describe_recovery(recovery: Milestone) -> str:
     """Describe a recovery event: ``main-db-2 promoted 17.9 s after the fault``."""
     return f"{recovery.subject} {recovery.kind} {recovery.after:.1f} s after the fault"
+
+
+def describe_details(event: ClusterEvent) -> str:
+    """Describe an event's details: ``from main-db-1, to main-db-2``."""
+    return ", ".join(f"{key} {value}" for key, value in event.details.items())
 
 
 def format_rows(numbers: Sequence[int]) -> str:
@@ -325,7 +258,7 @@ def describe_ledger(ledger: WriteSummary) -> list[str]:
 
 def verdict_headline(verdict: Verdict) -> str:
     """Summarize a verdict in one line. Text from the cluster is made safe to print."""
-    return printable(f"{outcome_label(verdict.outcome)}: {_SUMMARIZERS[verdict.outcome](verdict)}")
+    return printable(f"{verdict.outcome}: {_SUMMARIZERS[verdict.outcome](verdict)}")
 
 
 def _summarize_passed(verdict: Verdict) -> str:
@@ -410,7 +343,7 @@ def list_requirements(verdict: Verdict) -> list[DrillRequirement]:
     return [
         *windows,
         *(_event_requirement(name, verdict) for name in verdict.expect),
-        *(_INVARIANTS[name](verdict) for name in verdict.hold),
+        *(_INVARIANTS[name](verdict) for name in verdict.invariants),
     ]
 
 

@@ -22,11 +22,11 @@ from prometheus_client.registry import Collector
 from drkit import __version__
 from drkit.backup.recoverability import SourceStatus
 from drkit.common import state
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import format_timestamp_ms, parse_timestamp
 from drkit.common.config.job_sections import MetricsScope, validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.common.text_format import printable
-from drkit.drill.verdict import EXIT_CODES, Verdict, outcome_label
+from drkit.drill.verdict import EXIT_CODES, Verdict
 from drkit.service.monitor.status_assessment import (
     AT_RISK,
     VERDICTS,
@@ -291,10 +291,8 @@ def _restore_samples(restore: RestoreFacts) -> Iterator[MetricSample]:
 
 def _drill_samples(drill: Verdict) -> Iterator[MetricSample]:
     scenario = _sanitize_label(drill.scenario)
-    yield from _timestamp_sample("drkit_drill_timestamp_seconds", drill.started, (scenario,))
-    yield from _enum_samples(
-        "drkit_drill_outcome", map(outcome_label, EXIT_CODES), outcome_label(drill.outcome), (scenario,)
-    )
+    yield from _timestamp_sample("drkit_drill_timestamp_seconds", format_timestamp_ms(drill.started), (scenario,))
+    yield from _enum_samples("drkit_drill_outcome", EXIT_CODES, drill.outcome, (scenario,))
     lost = sum(len(ledger.lost) for ledger in drill.ledgers)
     yield MetricSample("drkit_drill_lost_writes", lost, (scenario,))
     longest: dict[str, float] = {}

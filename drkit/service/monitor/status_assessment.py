@@ -18,7 +18,7 @@ from drkit.backup.recoverability import (
     max_age,
 )
 from drkit.backup.shrinkage import shrinkage_findings
-from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.clock import format_timestamp, format_timestamp_ms, parse_timestamp
 from drkit.common.config.sections import WAL
 from drkit.common.text_format import format_age
 from drkit.common.values import to_document
@@ -109,7 +109,12 @@ class StatusAssessment:
             "verified": None if self.verified is None else self.verified._asdict(),
             "verified_by_a_restore": None if self.deep is None else self.deep._asdict(),
             "drills": [
-                {"scenario": drill.scenario, "outcome": drill.outcome, "started": drill.started, "run": drill.run}
+                {
+                    "scenario": drill.scenario,
+                    "outcome": drill.outcome,
+                    "started": format_timestamp_ms(drill.started),
+                    "run": drill.run,
+                }
                 for drill in facts.drills
             ],
             "restores": [asdict(restore) for restore in facts.restores],

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from drkit.backup.recoverability import SourceStatus
-from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.clock import format_timestamp, format_timestamp_ms, parse_timestamp
 from drkit.common.html import html_document, html_figures, html_table
 from drkit.common.text_format import (
     count_shown,
@@ -20,7 +20,7 @@ from drkit.common.text_format import (
     format_table,
     printable,
 )
-from drkit.drill.verdict import Verdict, outcome_label
+from drkit.drill.verdict import Verdict
 from drkit.service.monitor.status_assessment import (
     AT_RISK,
     NOTE,
@@ -197,7 +197,12 @@ def _storage_boxes_table(assessment: StatusAssessment) -> StatusTable:
 def _drills_table(assessment: StatusAssessment) -> StatusTable:
     headings = (("drill", 0), ("last verdict", 0), ("when", 0), ("longest outage", 1), ("window", 1))
     rows = [
-        (drill.scenario, outcome_label(drill.outcome), format_ago(assessment, drill.started), *_longest_outage(drill))
+        (
+            drill.scenario,
+            drill.outcome,
+            format_ago(assessment, format_timestamp_ms(drill.started)),
+            *_longest_outage(drill),
+        )
         for drill in assessment.facts.drills
     ]
     return StatusTable("Drills", headings, rows)

@@ -11,7 +11,7 @@ from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common.errors import EXIT_CODES
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import printable
-from drkit.drill.verdict import PASSED, outcome_label
+from drkit.drill.verdict import PASSED
 from drkit.service.monitor import job_events
 from drkit.vault.points.descriptor import OK
 
@@ -125,7 +125,7 @@ def _summarize_drills(document: Mapping[str, Any]) -> str:
     ]
     failures += [f"{drill['scenario']} not run: {drill['reason']}" for drill in document["not_run"]]
     drills = len(document["verdicts"]) + len(document["not_run"])
-    text = f"suite {document['suite']}: {outcome_label(document['outcome'])}, {drills} drills"
+    text = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
     return f"{text}; {'; '.join(failures)}" if failures else text
 
 

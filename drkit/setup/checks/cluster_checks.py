@@ -21,9 +21,10 @@ from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import datastore_type, inventory
-from drkit.cluster.nodes.inventory import ClusterMember, connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase
@@ -67,7 +68,7 @@ def _check_api(api: HttpApi) -> str:
     return f"{api.server}: Kubernetes {version}, {len(discovery.resources)} kinds of objects{unavailable}"
 
 
-def _check_node(config: Config, machine: ClusterMember) -> Finding:
+def _check_node(config: Config, machine: NodeView) -> Finding:
     node = connect_node(machine.name, machine.address, config.cluster.ssh)
     try:
         return _inspect_node(node, machine)
@@ -78,7 +79,7 @@ def _check_node(config: Config, machine: ClusterMember) -> Finding:
             node.close()
 
 
-def _inspect_node(node: Node, machine: ClusterMember) -> Finding:
+def _inspect_node(node: Node, machine: NodeView) -> Finding:
     details = [_first_output_line(node, ["k3s", "--version"] if machine.is_server else ["uname", "-srm"])]
     user = _first_output_line(node, ["id", "-u"])
     if user != "0":

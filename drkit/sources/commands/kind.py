@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from drkit.steps.source_kind import (
     Counts,
     PointDifference,
     SourceKind,
+    SourceSuggestion,
     VerifyCall,
     diff_mappings,
     diff_value,
@@ -25,6 +26,7 @@ from drkit.steps.source_kind import (
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
+    from drkit.cluster.views.workload_views import WorkloadView
     from drkit.steps.restorer import Restorer
 
 _MAX_SHOWN = 20
@@ -84,3 +86,8 @@ class Commands(SourceKind[CommandDetails]):
         from drkit.sources.commands.dump_plan import DumpRestorer
 
         return DumpRestorer()
+
+    def suggest_dump(self, workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
+        from drkit.sources.commands.suggest_dump import suggest_dump
+
+        return suggest_dump(workload, sources)

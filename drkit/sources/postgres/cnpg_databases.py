@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, Role
+from drkit.cluster.cnpg import PostgresInstance, Role
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.common import process
@@ -18,6 +18,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
+from drkit.common.values import Ref
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.details import GlobalsDetails
@@ -58,7 +59,7 @@ class CnpgDatabaseSource:
 
     name: str
     kube: KubeClient
-    cluster: PostgresCluster
+    cluster: Ref
     database: str
     read_from: Role
     _: KW_ONLY
@@ -100,7 +101,7 @@ class CnpgGlobalsSource:
 
     name: str
     kube: KubeClient
-    cluster: PostgresCluster
+    cluster: Ref
     kind: str = "globals"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "globals.sql"
@@ -120,7 +121,7 @@ class FailedSource:
     """A placeholder that reports a discovery error under the source's name."""
 
     name: str
-    cluster: PostgresCluster | None
+    cluster: Ref | None
     """None if the clusters could not be listed."""
     error: SourceFailed
     kind: str = "database"
@@ -229,7 +230,7 @@ def _session(
     return closing(PodDatabase(kube, instance.cluster.namespace, instance.pod, database).connect())
 
 
-def list_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool]:
+def list_databases(kube: KubeClient, cluster: Ref) -> dict[str, bool]:
     """Return whether each database accepts connections, by name. Built-in templates are excluded.
 
     Raises:
@@ -242,19 +243,19 @@ def list_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool
     return _query_databases(kube, cluster)
 
 
-def _query_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool]:
+def _query_databases(kube: KubeClient, cluster: Ref) -> dict[str, bool]:
     with _primary_session(kube, cluster) as session:
         return {str(name): bool(is_open) for name, is_open in session.execute(LIST_DATABASES)}
 
 
-def query_major_version(kube: KubeClient, cluster: PostgresCluster) -> int:
+def query_major_version(kube: KubeClient, cluster: Ref) -> int:
     """Return the major version of a cluster's primary, or raise ``SourceFailed``."""
     with _primary_session(kube, cluster) as session:
         return system_catalog.server_major(session)
 
 
 @contextmanager
-def _primary_session(kube: KubeClient, cluster: PostgresCluster) -> Iterator[ManagedSession]:
+def _primary_session(kube: KubeClient, cluster: Ref) -> Iterator[ManagedSession]:
     instance = cnpg.wait_for_instance(kube, cluster, "primary")
     with _classify_errors(kube, instance):
         try:
@@ -287,14 +288,14 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
     clusters = sorted({*listed, *entries})
     checksums = config.fingerprints == "content"
 
-    def discover(cluster: PostgresCluster) -> list[Source]:
+    def discover(cluster: Ref) -> list[Source]:
         return _discover_sources(kube, cluster, entries.get(cluster), checksums=checksums)
 
     with ThreadPoolExecutor(_MAX_WORKERS, "find databases") as pool:
         return [source for group in pool.map(discover, clusters) for source in group]
 
 
-def _list_clusters(kube: KubeClient, entries: Collection[PostgresCluster]) -> list[PostgresCluster]:
+def _list_clusters(kube: KubeClient, entries: Collection[Ref]) -> list[Ref]:
     try:
         return cnpg.list_clusters(kube)
     except KubeRefused as error:
@@ -303,14 +304,12 @@ def _list_clusters(kube: KubeClient, entries: Collection[PostgresCluster]) -> li
         raise
 
 
-def _parse_cluster(entry: CnpgDatabase) -> PostgresCluster:
+def _parse_cluster(entry: CnpgDatabase) -> Ref:
     namespace, _, name = entry.cnpg.partition("/")
-    return PostgresCluster(namespace, name)
+    return Ref(namespace, name)
 
 
-def _discover_sources(
-    kube: KubeClient, cluster: PostgresCluster, entry: CnpgDatabase | None, *, checksums: bool
-) -> list[Source]:
+def _discover_sources(kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, *, checksums: bool) -> list[Source]:
     try:
         connectable = list_databases(kube, cluster)
     except SourceFailed as error:
@@ -330,7 +329,7 @@ def _discover_sources(
     return [*dumps, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]
 
 
-def _unavailable_error(cluster: PostgresCluster, name: str, connectable: Mapping[str, bool]) -> SourceFailed:
+def _unavailable_error(cluster: Ref, name: str, connectable: Mapping[str, bool]) -> SourceFailed:
     if name not in connectable:
         return SourceFailed(f"{cluster} has no database {name}")
     return SourceFailed(

@@ -12,6 +12,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
+from drkit.common.values import Ref
 from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Source
@@ -150,6 +151,12 @@ class Databases(SourceKind[DumpDetails]):
         target = config.targets.get(request.target)
         rebuilds = target is not None and not (target.databases_only or request.only or request.is_rehearsal)
         return [RecoverFromWal(keep_files=rebuilds)]
+
+    def locate_database(self, source: str) -> tuple[Ref, str] | None:
+        match source.split("/"):
+            case [_, namespace, cluster, database]:
+                return Ref(namespace, cluster), database
+        return None
 
 
 class Globals(SourceKind[GlobalsDetails]):

@@ -8,7 +8,6 @@ from functools import partial
 import psycopg
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import KubeClient
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, warning
@@ -16,6 +15,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
+from drkit.common.values import Ref
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -137,5 +137,5 @@ def _check_databases(config: Config, api: KubeClient) -> Finding:
     return with_scratch_warning(config, summary, sorted(majors))
 
 
-def _describe_databases(api: KubeClient, cluster: PostgresCluster) -> str:
+def _describe_databases(api: KubeClient, cluster: Ref) -> str:
     return f"{cluster}: {', '.join(cnpg_databases.list_databases(api, cluster))}"

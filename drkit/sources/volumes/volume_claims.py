@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
-from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
+from drkit.cluster.cnpg import CLUSTER_LABEL
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, KubeApi, Object, list_if_served
 from drkit.cluster.nodes import inventory
@@ -24,6 +24,7 @@ from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.common import process
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.vault.points.descriptor import UncoveredVolume
 
@@ -139,7 +140,7 @@ def find_uncovered_volumes(
     claims: Iterable[Object],
     pods: Iterable[Object],
     stateful_sets: Iterable[Object],
-    covered: Collection[PostgresCluster] | None,
+    covered: Collection[Ref] | None,
     backed_up: Collection[Claim] = (),
 ) -> list[UncoveredVolume]:
     """Return the bound claims that no source covers, and the volumes that outlived their claim.
@@ -157,7 +158,7 @@ def find_uncovered_volumes(
         spec, key = claim.get("spec") or {}, claim_key(claim)
         existing.add(key)
         label = fields.labels(claim).get(CLUSTER_LABEL)
-        if (label and (covered is None or PostgresCluster(key[0], label) in covered)) or not spec.get("volumeName"):
+        if (label and (covered is None or Ref(key[0], label) in covered)) or not spec.get("volumeName"):
             continue
         if key in backed_up:
             continue

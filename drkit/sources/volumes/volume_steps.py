@@ -18,6 +18,7 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import Server
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.values import Ref
@@ -208,7 +209,7 @@ def _connect(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
     machines, target = call.context.shared(TargetMachines), call.context.target
     if machines.planned:
         return next((machines.node(name) for name, node in machines.node_names().items() if node == node_name), None)
-    members = inventory.merge_members((), inventory.list_nodes(admin_api(call)))
+    members = inventory.merge_members((), NodeView.read_all(admin_api(call)))
     addresses = {member.name: member.address for member in members}
     for host in (*target.servers, *target.agents):
         if isinstance(host, Server) and host.address:

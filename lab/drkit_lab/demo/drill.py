@@ -17,7 +17,7 @@ def plan(demo: ClusterDemo) -> None:
     """Show the drill's plan without changing anything."""
     with demo.step("Plan the drill and run its safety checks") as step:
         demo.drkit("drill", "run", _SCENARIO, "--plan")
-        step.result = "targets, probes and predicted outage shown"
+        step.result = "targets and probes shown"
 
 
 def run(demo: ClusterDemo) -> None:

@@ -20,12 +20,13 @@ from drkit.cluster.kube import fields, kubeconfig
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
+from drkit.cluster.views.cluster_view import ClusterView
 from drkit.common import process
 from drkit.common.clock import SystemClock
+from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.drill import cluster_health
-from drkit.drill.cluster_health import CLUSTER, DAEMON_SET, DEPLOYMENT
 from drkit_lab import containers, docker_engine, releases, routing_config, running_lab
 from drkit_lab.generated_files import TOKEN, ContainerFile, LabFiles
 from drkit_lab.image_build import image_exists
@@ -45,15 +46,15 @@ _DATA = {"docfast": "data.sql", "docfast_staging": "staging.sql"}
 
 KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
 KIND_PATHS = {
-    DEPLOYMENT: "/apis/apps/v1/deployments",
-    DAEMON_SET: "/apis/apps/v1/daemonsets",
+    "Deployment": "/apis/apps/v1/deployments",
+    "DaemonSet": "/apis/apps/v1/daemonsets",
     CLUSTER: "/apis/postgresql.cnpg.io/v1/clusters",
 }
 
 DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
 OPERATOR_NAMESPACE = "cnpg-system"
-STAND_IN_INGRESS = (DAEMON_SET, "kube-system", "ingress-stand-in")
-TRAEFIK_INGRESS = (DAEMON_SET, "kube-system", "traefik")
+STAND_IN_INGRESS = ("DaemonSet", "kube-system", "ingress-stand-in")
+TRAEFIK_INGRESS = ("DaemonSet", "kube-system", "traefik")
 
 
 def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter: Reporter) -> None:
@@ -321,15 +322,18 @@ def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | 
 def object_problems(items: Iterable[Object], now: datetime) -> list[str]:
     """Return what is missing or unhealthy, given all objects of ``KINDS``. Drills use the same criteria."""
     by_key = {(fields.text(item, "kind"), fields.namespace(item), fields.name(item)): item for item in items}
-    operators = [key for key in by_key if key[:2] == (DEPLOYMENT, OPERATOR_NAMESPACE)]
+    operators = [key for key in by_key if key[:2] == ("Deployment", OPERATOR_NAMESPACE)]
     ingress = TRAEFIK_INGRESS if TRAEFIK_INGRESS in by_key else STAND_IN_INGRESS
-    expected = [*((DEPLOYMENT, *names) for names in DEPLOYMENTS), *operators, ingress, (CLUSTER, "postgres", "main-db")]
+    expected = [
+        *(("Deployment", *names) for names in DEPLOYMENTS),
+        *operators,
+        ingress,
+        ("Cluster", "postgres", "main-db"),
+    ]
     messages = [] if operators else ["the PostgreSQL operator is missing"]
     messages += [f"{key[0]} {key[1]}/{key[2]} is missing" for key in expected if key not in by_key]
     if ingress in by_key and not fields.integer(by_key[ingress], "status", "desiredNumberScheduled"):
         messages.append("the ingress is not scheduled on any node yet")
-    present = {
-        kind: [by_key[key] for key in expected if key[0] == kind and key in by_key]
-        for kind in cluster_health.HEALTH_KINDS
-    }
-    return [*messages, *map(str, cluster_health.find_problems(present, now))]
+    views = {view.resource.kind: view for view in cluster_health.HEALTH_VIEWS}
+    present = ClusterView().with_objects(views[key[0]].of(by_key[key]) for key in expected if key in by_key)
+    return [*messages, *(problem.message for problem in cluster_health.find_problems(present, now))]

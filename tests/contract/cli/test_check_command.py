@@ -225,9 +225,9 @@ def test_allowed_drills_are_validated(config: Config) -> None:
     checks = config.check(expect=4)
     assert "no-such-thing" in checks["allowed drills"]["message"]
     assert checks["drill watchdog"]["severity"] == "ok"
-    config.document["drills"] = {"allow": ["worker-down", "memory-pressure"], "watchdog": "local"}
+    config.document["drills"] = {"allow": ["worker-down", "database-disk-full"], "watchdog": "local"}
     message = config.check(expect=4)["allowed drills"]["message"]
-    assert message == "drills.allow: memory-pressure can only run in a lab"
+    assert message == "drills.allow: database-disk-full can only run in a lab"
 
 
 def test_watchdog_that_cannot_reach_the_provider_fails(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ steady: {{for: {steady}}}
 probes:
   - {{kind: http, name: page, url: "{url}", every: 50ms, timeout: 5s, window: {window}, session: false}}
 faults:
-  - {{fault: delete-pod, on: {{pod: any, labels: {{app: web}}}}, lasts: {lasts}}}
+  - {{fault: delete-pod, on: {{pod: any, labels: {{app: web}}}}, duration: {duration}}}
 needed: 3
 settle: 10m
 """
@@ -75,7 +75,7 @@ class DrillCluster:
                 self.make_pod(number)
 
     def write_scenario(self, **times: str) -> None:
-        durations = {"steady": "500ms", "lasts": "1s", "window": "1s", **times}
+        durations = {"steady": "500ms", "duration": "1s", "window": "1s", **times}
         (self.directory / "chaos").mkdir(exist_ok=True)
         (self.directory / "chaos/page-lost.yaml").write_text(SCENARIO.format(url=self.url, **durations))
 
@@ -186,7 +186,7 @@ def test_drill_measures_the_outage_and_releases_the_lease(
     ("moment", "times"),
     [
         ('"probe":"page"', {"steady": "10m"}),
-        ('"phase":"confirmed"', {"lasts": "10m"}),
+        ('"phase":"confirmed"', {"duration": "10m"}),
         ('"phase":"reverted"', {}),
     ],
     ids=["steady state", "fault", "settling"],

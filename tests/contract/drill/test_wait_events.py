@@ -11,10 +11,11 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from drkit.common.values import Ref
 from drkit.drill import record
-from drkit.drill.cluster_watcher import sample_wait_events
 from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.wait_events import sample_wait_events
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit_lab import postgres as lab_postgres
 from tests.support.kube.fake_pod import LocalPod
@@ -47,12 +48,12 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         admin.execute(f"create database {DATABASE} owner client")
         address = primary.address(DATABASE, user="client", password="client")
         client = stack.enter_context(closing(psycopg.connect(address)))
-        recorder = stack.enter_context(record.Recorder(directory / "record", time.monotonic()))
+        recorder = record.Recorder(directory / "record", time.monotonic())
         client.pgconn.send_query(b"set synchronous_commit = on; create table written ()")
         with pytest.raises(psycopg.OperationalError, match="connection slots"):
             psycopg.connect(address)
         pod, log = LocalPod(primary, directory / "postgres"), directory / "postgres" / "log"
-        with sample_wait_events(recorder, [("postgres/db", PodDatabase(pod, "postgres", "db-2", "postgres"))]):
+        with sample_wait_events(recorder, [(Ref("postgres", "db"), PodDatabase(pod, "postgres", "db-2", "postgres"))]):
             until(lambda: log.read_text().count("host=[local]") >= 3, 60, 0.1)
             waited = recorder.at()
             admin.execute("select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'")

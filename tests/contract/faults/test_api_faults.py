@@ -92,8 +92,8 @@ def pod_names(api: MemoryApi) -> set[str]:
     return {obj["metadata"]["name"] for obj in api.objects[PODS.path]}
 
 
-DELETE = Injection("delete-pod", "web/a", 0.0, 1.0)
-DRAIN = Injection("drain", "n1", 0.0, 1.0)
+DELETE = Injection(fault="delete-pod", target="web/a", after=0.0, duration=1.0)
+DRAIN = Injection(fault="drain", target="n1", after=0.0, duration=1.0)
 
 
 def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, context: FaultContext) -> None:
@@ -133,7 +133,9 @@ def test_grace_period_is_passed_on_but_is_never_zero(
         return original_answer(method, target, headers, body)
 
     monkeypatch.setattr(api, "answer", record_deletion)
-    fault = inject_faults.create_fault(Injection("delete-pod", "web/a", 0.0, 1.0, {"grace": grace}), context)
+    fault = inject_faults.create_fault(
+        Injection(fault="delete-pod", target="web/a", after=0.0, duration=1.0, options={"grace": grace}), context
+    )
     fault.arm(LONG)
     fault.inject()
     assert [payload.get("gracePeriodSeconds") for payload in bodies] == [sent]
@@ -144,14 +146,18 @@ def test_unowned_or_missing_pod_is_refused(api: MemoryApi, context: FaultContext
     api.add(PODS, pod("alone", owner=""))
     assert (
         "has no controller"
-        in inject_faults.create_fault(Injection("delete-pod", "web/alone", 0, 1), context).prepare().obstacle
+        in inject_faults.create_fault(Injection(fault="delete-pod", target="web/alone", after=0, duration=1), context)
+        .prepare()
+        .obstacle
     )
-    missing = inject_faults.create_fault(Injection("delete-pod", "web/missing", 0, 1), context)
+    missing = inject_faults.create_fault(
+        Injection(fault="delete-pod", target="web/missing", after=0, duration=1), context
+    )
     assert "no pod" in missing.prepare().obstacle
     with pytest.raises(PreflightFailed):
         missing.arm(LONG)
     with pytest.raises(PreflightFailed):
-        inject_faults.create_fault(Injection("delete-pod", "no-namespace", 0, 1), context)
+        inject_faults.create_fault(Injection(fault="delete-pod", target="no-namespace", after=0, duration=1), context)
 
 
 def test_ineffective_deletion_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +196,7 @@ def test_existing_cordon_is_preserved(api: MemoryApi, context: FaultContext) -> 
     assert "already cordoned" in fault.inject()
     fault.revert()
     assert stored_node(api)["spec"]["unschedulable"] is True
-    assert revert_leftovers("of-the-test", [], kube=context.kube).done == []
+    assert revert_leftovers("of-the-test", [], kube=context.kube).reverted == []
 
 
 @pytest.mark.usefixtures("revert_timer")
@@ -200,7 +206,9 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     def count_attempts() -> int:
         return sum("pods/a/eviction" in request for request in api.requests)
 
-    monkeypatch.setattr(api_faults, "time", SimpleNamespace(monotonic=count_attempts))  # one second per attempt
+    monkeypatch.setattr(
+        "drkit.common.waiting.time", SimpleNamespace(monotonic=count_attempts)
+    )  # one second per attempt
     monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 3)
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
@@ -240,9 +248,9 @@ def test_cleanup_uncordons_node_once(api: MemoryApi, context: FaultContext) -> N
     fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
-    assert revert_leftovers("of-the-test", [], kube=context.kube).done == [f"n1 was uncordoned ({RUN}-0)"]
+    assert revert_leftovers("of-the-test", [], kube=context.kube).reverted == [f"n1 was uncordoned ({RUN}-0)"]
     assert stored_node(api)["spec"] == {}
-    assert revert_leftovers("of-the-test", [], kube=context.kube).done == []
+    assert revert_leftovers("of-the-test", [], kube=context.kube).reverted == []
 
 
 @pytest.mark.usefixtures("revert_timer")

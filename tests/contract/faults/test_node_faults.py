@@ -19,11 +19,10 @@ from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
-TRY_NETEM = "unshare --net tc qdisc add dev lo root netem delay 1ms"
 
 
 def injection(kind: str, **options: Any) -> Injection:
-    return Injection(kind, NAME, after=0.0, lasts=1.0, options=options)
+    return Injection(fault=kind, target=NAME, after=0.0, duration=1.0, options=options)
 
 
 class NodeFaultSuite(FaultSuite):
@@ -60,11 +59,11 @@ class NodeFaultSuite(FaultSuite):
         fault.inject()
         cleaned = revert_leftovers("of-the-test", [machine.node])
         assert cleaned.failed == []
-        assert len(cleaned.done) == 1
-        assert cleaned.done[0].startswith(NAME)
+        assert len(cleaned.reverted) == 1
+        assert cleaned.reverted[0].startswith(NAME)
         assert not has_effect()
         assert machine.list_leftovers() == ""
-        assert revert_leftovers("of-the-test", [machine.node]).done == []
+        assert revert_leftovers("of-the-test", [machine.node]).reverted == []
 
 
 class PartitionFaultSuite(NodeFaultSuite):
@@ -90,44 +89,12 @@ class TestBlockClient(PartitionFaultSuite):
     options: ClassVar[dict[str, Any]] = {"each_server": [[f"{PEER}:{PEER_PORT}"], ["10.99.0.9:6443"]]}
 
 
-class TestLoss(PartitionFaultSuite):
-    """Total packet loss, with netem if the kernel has it and with nftables otherwise."""
-
-    kind = "slow-network"
-    options: ClassVar[dict[str, Any]] = {"loss_percent": 100.0, "to": "peers", "peers": [PEER]}
-
-
 class TestFillDisk(NodeFaultSuite):
     """``fill-disk`` on a small tmpfs."""
 
     kind = "fill-disk"
     options: ClassVar[dict[str, Any]] = {"path": SMALL_DISK, "leave_bytes": 2**20}
     effect = f"! head -c {2**21} /dev/zero >{SMALL_DISK}/more; status=$?; rm -f {SMALL_DISK}/more; exit $status"
-
-
-class TestPressMemory(NodeFaultSuite):
-    """``press-memory`` in a container with a memory limit."""
-
-    kind = "press-memory"
-    options: ClassVar[dict[str, Any]] = {"leave_bytes": 800 * 2**20}
-    effect = "systemctl is-active --quiet 'drkit-drill-*-effect.service'"
-
-    @pytest.mark.parametrize(
-        "kill",
-        ["systemctl kill --signal=KILL 'drkit-drill-*-effect.service'", "pkill -KILL --newest --exact dd"],
-        ids=["unit", "one process, like the OOM killer"],
-    )
-    def test_revert_detects_that_memory_pressure_ended_early(
-        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine, kill: str
-    ) -> None:
-        fault = make_fault()
-        fault.arm(LONG)
-        fault.inject()
-        until(fault.confirm)
-        machine.sh(kill)
-        until(lambda: not has_effect())
-        assert fault.revert() == NOTHING_TO_REVERT
-        assert machine.list_leftovers() == ""
 
 
 class TestStoppedEtcd(NodeFaultSuite):
@@ -217,13 +184,6 @@ def test_api_server_cannot_be_isolated_from_the_api(context: FaultContext, machi
     assert "itself" in fault.prepare().obstacle
 
 
-def test_delay_is_refused_only_without_netem(context: FaultContext, machine: Machine) -> None:
-    fault = inject_faults.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), context)
-    obstacle = fault.prepare().obstacle
-    assert obstacle == "" if machine.succeeds(TRY_NETEM) else "modprobe sch_netem" in obstacle
-    assert machine.list_leftovers() == ""
-
-
 def test_ssh_keeps_working_during_isolation(context: FaultContext, machine: Machine) -> None:
     fault = inject_faults.create_fault(injection("isolate", peers=[machine.gateway, PEER]), context)
     fault.arm(LONG)
@@ -240,7 +200,7 @@ def test_cleanup_removes_filler_file_after_reboot(context: FaultContext, machine
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
-    assert "was removed" in " ".join(revert_leftovers("of-the-test", [machine.node]).done)
+    assert "was removed" in " ".join(revert_leftovers("of-the-test", [machine.node]).reverted)
     assert machine.list_leftovers() == ""
 
 

@@ -15,20 +15,13 @@ from typing import ClassVar, NoReturn
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, ProviderFailed
 from drkit.drill import inject_faults
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
-from drkit.drill.faults.watchdog import (
-    HostWatchdog,
-    LocalWatchdog,
-    RevertNote,
-    list_notes,
-    note_path,
-    read_note,
-    write_note,
-)
+from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_file
 from drkit.drill.preconditions import find_mismatched_servers
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
@@ -69,7 +62,7 @@ def context(power: HetznerPower) -> FaultContext:
 
 def leftover_notes() -> str:
     """Return the names of all revert notes, whether or not a watchdog holds them."""
-    return " ".join(sorted(file.name for file in note_path("").parent.glob("*")))
+    return " ".join(sorted(file.name for file in note_file("").path.parent.glob("*")))
 
 
 def is_off(api: HetznerStandIn) -> bool:
@@ -96,7 +89,9 @@ class ProviderFaultSuite(FaultSuite):
 
     @pytest.fixture
     def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: inject_faults.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
+        return lambda: inject_faults.create_fault(
+            Injection(fault=self.kind, target=TARGET_NODE, after=0.0, duration=1.0), context
+        )
 
     @pytest.fixture
     def has_effect(self, api: HetznerStandIn) -> EffectCheck:
@@ -119,7 +114,7 @@ class ProviderFaultSuite(FaultSuite):
         self, context: FaultContext, has_effect: EffectCheck, power: HetznerPower
     ) -> None:
         """If forced, the fault is reverted by drkit's next run."""
-        injection = Injection(self.kind, TARGET_NODE, 0.0, 1.0)
+        injection = Injection(fault=self.kind, target=TARGET_NODE, after=0.0, duration=1.0)
         with pytest.raises(PreflightFailed, match="no watchdog would revert it"):
             inject_faults.create_fault(injection, replace(context, watchdog=None)).arm(LONG)
         assert leftover_notes() == ""
@@ -127,7 +122,7 @@ class ProviderFaultSuite(FaultSuite):
         assert "only this or the next drkit run" in fault.arm(LONG)
         fault.inject()
         assert has_effect()
-        assert len(revert_leftovers(CLUSTER, [], power).done) == 1
+        assert len(revert_leftovers(CLUSTER, [], power).reverted) == 1
         assert not has_effect()
         assert leftover_notes() == ""
 
@@ -137,15 +132,15 @@ class ProviderFaultSuite(FaultSuite):
         fault = make_fault()
         fault.arm(LONG)
         fault.inject()
-        assert revert_leftovers("another-cluster", [], power).done == []
+        assert revert_leftovers("another-cluster", [], power).reverted == []
         assert len(revert_leftovers(CLUSTER, []).failed) == 1
         assert has_effect()
         cleaned = revert_leftovers(CLUSTER, [], power, watchdog=context.watchdog)
         assert cleaned.failed == []
-        assert len(cleaned.done) == 1
+        assert len(cleaned.reverted) == 1
         assert not has_effect()
         assert leftover_notes() == ""
-        assert revert_leftovers(CLUSTER, [], power).done == []
+        assert revert_leftovers(CLUSTER, [], power).reverted == []
 
     def test_watchdog_reverts_after_sigkill_without_exposing_token(
         self, api: HetznerStandIn, has_effect: EffectCheck
@@ -160,7 +155,7 @@ class ProviderFaultSuite(FaultSuite):
             "from drkit.providers.hetzner.hetzner_power import HetznerPower\n"
             "power = HetznerPower(sys.stdin.readline().strip(), sys.argv[1], PlainReporter(), pause=0.01)\n"
             "means = FaultContext(sys.argv[3], 'of-the-test', {}, power=power, watchdog=LocalWatchdog())\n"
-            "fault = factory.create_fault(Injection(sys.argv[2], 'k3s-w1', 0, 1), means)\n"
+            "fault = factory.create_fault(Injection(fault=sys.argv[2], target='k3s-w1', after=0, duration=1), means)\n"
             "message = fault.arm(6.0)\n"
             "fault.inject()\n"
             "print(message.split()[1], flush=True)\n"
@@ -190,7 +185,9 @@ class ProviderFaultSuite(FaultSuite):
 
 def test_watchdog_must_reach_the_provider(power: HetznerPower, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(revert_timer, "unmet_requirements", lambda *_: "")  # the test may not run as root
-    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "elsewhere")
+    note = RevertNote(
+        name="n", cluster=CLUSTER, fault="power-off", original=ProviderRevert(TARGET_NODE), watchdog="elsewhere"
+    )
     watchdog = HostWatchdog(LocalNode("elsewhere"))
     assert watchdog.find_obstacle(note, power) == ""
     remote = power.revert_script(note.original)
@@ -256,7 +253,13 @@ def test_watchdog_falls_back_to_an_unaffected_host(power: HetznerPower) -> None:
     assert (watchdog.host("k3s-w1"), watchdog.host("k3s-w2")) == ("k3s-w2", "k3s-mgr")
     avoiding_both = watchdog.avoiding(["k3s-w2", "k3s-mgr"])
     assert (avoiding_both.host("k3s-mgr"), avoiding_both.host("k3s-w1")) == ("k3s-w1", "")
-    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert("k3s-w1"), avoiding_both.host("k3s-w1"))
+    note = RevertNote(
+        name="n",
+        cluster=CLUSTER,
+        fault="power-off",
+        original=ProviderRevert("k3s-w1"),
+        watchdog=avoiding_both.host("k3s-w1"),
+    )
     assert "and all of its fallbacks" in avoiding_both.find_obstacle(note, power)
 
 
@@ -268,17 +271,21 @@ def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, 
             raise NodeUnreachable(f"{self.name} does not answer")
 
     power.power_off(TARGET_NODE)
-    write_note(RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "k3s-w2"))
+    note_file("n").write(
+        RevertNote(
+            name="n", cluster=CLUSTER, fault="power-off", original=ProviderRevert(TARGET_NODE), watchdog="k3s-w2"
+        )
+    )
     dead = HostWatchdog(UnreachableNode("k3s-w2"))
     cleaned = revert_leftovers(CLUSTER, [], power, watchdog=dead)
-    assert [message.partition(";")[0] for message in cleaned.done] == ["n: k3s-w1 is powered on again"]
-    assert "revert timer on k3s-w2 is still armed: k3s-w2 does not answer" in cleaned.done[0]
+    assert [message.partition(";")[0] for message in cleaned.reverted] == ["n: k3s-w1 is powered on again"]
+    assert "revert timer on k3s-w2 is still armed: k3s-w2 does not answer" in cleaned.reverted[0]
     assert not cleaned.failed
     assert not is_off(api)
     power.power_off(TARGET_NODE)  # the owner does this on purpose, days later
     second_run = revert_leftovers(CLUSTER, [], power, watchdog=dead)
-    assert not second_run.done + second_run.failed
-    assert revert_leftovers(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).done
+    assert not second_run.reverted + second_run.failed
+    assert revert_leftovers(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).reverted
     assert is_off(api)
     assert not list_notes(CLUSTER)
 
@@ -291,8 +298,12 @@ def test_fault_reverted_by_watchdog_is_not_reverted_again(api: HetznerStandIn, p
             return bool(note.name)
 
     power.power_off(TARGET_NODE)
-    write_note(RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "k3s-w2"))
-    assert revert_leftovers(CLUSTER, [], power, watchdog=FinishedWatchdog()).done == ["n: reverted by the watchdog"]
+    note_file("n").write(
+        RevertNote(
+            name="n", cluster=CLUSTER, fault="power-off", original=ProviderRevert(TARGET_NODE), watchdog="k3s-w2"
+        )
+    )
+    assert revert_leftovers(CLUSTER, [], power, watchdog=FinishedWatchdog()).reverted == ["n: reverted by the watchdog"]
     assert is_off(api)
     assert leftover_notes() == ""
 
@@ -307,28 +318,33 @@ def test_target_selected_by_label_cannot_be_detached(power: HetznerPower) -> Non
         create_old_cluster(running)
         by_label = HetznerPower(running.token, running.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
         fault = inject_faults.create_fault(
-            Injection("detach", TARGET_NODE, 0.0, 1.0), FaultContext(RUN, CLUSTER, {}, power=by_label)
+            Injection(fault="detach", target=TARGET_NODE, after=0.0, duration=1.0),
+            FaultContext(RUN, CLUSTER, {}, power=by_label),
         )
         assert "not a direct target" in refusal_reason(fault)
 
 
 def test_server_unknown_to_provider_is_refused(context: FaultContext) -> None:
     assert "no machine" in refusal_reason(
-        inject_faults.create_fault(Injection("power-off", "missing-node", 0.0, 1.0), context)
+        inject_faults.create_fault(
+            Injection(fault="power-off", target="missing-node", after=0.0, duration=1.0), context
+        )
     )
 
 
 def test_server_that_is_already_off_is_refused(context: FaultContext, power: HetznerPower) -> None:
     power.power_off(TARGET_NODE)
     assert "already off" in refusal_reason(
-        inject_faults.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
+        inject_faults.create_fault(Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0), context)
     )
 
 
 def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
     context: FaultContext, api: HetznerStandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fault = inject_faults.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
+    fault = inject_faults.create_fault(
+        Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0), context
+    )
     real_power_off = power.power_off
 
     def delayed_power_off(server: str) -> None:
@@ -343,12 +359,18 @@ def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
 
 
 def test_revert_note_round_trips_without_token(power: HetznerPower) -> None:
-    note = RevertNote("saved", "cluster", "detach", ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE)))
-    path = write_note(note)
-    assert read_note(note.name) == note
+    note = RevertNote(
+        name="saved",
+        cluster="cluster",
+        fault="detach",
+        original=ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE)),
+    )
+    note_file(note.name).write(note)
+    path = note_file(note.name).path
+    assert note_file(note.name).read() == note
     assert TOKEN not in path.read_text()
     path.write_text(json.dumps({"name": note.name}))
-    assert read_note(note.name) is None
+    assert note_file(note.name).read() is None
 
 
 def test_provider_can_be_recreated_from_its_access_data(power: HetznerPower) -> None:
@@ -362,7 +384,15 @@ def test_provider_can_be_recreated_from_its_access_data(power: HetznerPower) -> 
 def test_server_with_same_name_in_another_project_is_detected(power: HetznerPower, api: HetznerStandIn) -> None:
     """A rebuilt cluster reuses node names. The old token would power off the old servers."""
     server = not_none(client(api).servers.get_by_name(TARGET_NODE))
-    drill = Drill("d", "", 1.0, (), (Injection("power-off", TARGET_NODE, 0.0, 1.0),), 3, 60.0)
+    drill = Drill(
+        scenario="d",
+        title="",
+        steady_seconds=1.0,
+        probes=(),
+        injections=(Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0),),
+        needed=3,
+        settle_seconds=60.0,
+    )
     prepared = [FaultAssessment(affected_nodes=(TARGET_NODE,), needs_watchdog=True)]
 
     def find_mismatches(address: str) -> tuple[str, ...]:
@@ -370,7 +400,7 @@ def test_server_with_same_name_in_another_project_is_detected(power: HetznerPowe
             "metadata": {"name": TARGET_NODE},
             "status": {"addresses": [{"type": "InternalIP", "address": address}]},
         }
-        return find_mismatched_servers(power, drill, prepared, [node])
+        return find_mismatched_servers(power, drill, prepared, [NodeView.of(node)])
 
     assert find_mismatches(server.private_net[0].ip) == ()
     (message,) = find_mismatches("192.0.2.99")

@@ -79,7 +79,9 @@ def test_host_watchdog_reverts_fault_and_protects_token(
     api: HetznerStandIn,
     machine: Machine,
 ) -> None:
-    fault = inject_faults.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
+    fault = inject_faults.create_fault(
+        Injection(fault=kind, target=TARGET_NODE, after=0.0, duration=1.0), watchdog_context
+    )
     assert fault.prepare().obstacle == ""
     fault.arm(SHORT)
     assert machine.sh(f"stat -c '%a %U' /run/drkit-drill/{RUN}-0/header").stdout.split() == ["600", "root"]
@@ -96,7 +98,9 @@ def test_host_watchdog_reverts_fault_and_protects_token(
 def test_revert_removes_timer_and_token_from_watchdog(
     kind: str, watchdog_context: FaultContext, machine: Machine
 ) -> None:
-    fault = inject_faults.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
+    fault = inject_faults.create_fault(
+        Injection(fault=kind, target=TARGET_NODE, after=0.0, duration=1.0), watchdog_context
+    )
     fault.arm(LONG)
     assert machine.list_leftovers()
     fault.inject()
@@ -108,7 +112,8 @@ def test_revert_removes_timer_and_token_from_watchdog(
 def test_target_cannot_be_its_own_watchdog(watchdog_context: FaultContext) -> None:
     target_node = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
     fault = inject_faults.create_fault(
-        Injection("power-off", TARGET_NODE, 0.0, 1.0), replace(watchdog_context, watchdog=HostWatchdog(target_node))
+        Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0),
+        replace(watchdog_context, watchdog=HostWatchdog(target_node)),
     )
     assert "affects the watchdog" in fault.prepare().obstacle
     with pytest.raises(PreflightFailed):

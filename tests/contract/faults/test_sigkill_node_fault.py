@@ -29,7 +29,8 @@ from drkit.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())
 node = SshNode(given["name"], given["address"], SshConfig(**given["ssh"]))
 context = FaultContext(given["run"], "of-the-test", {node.name: node}, servers=(node.name,))
-fault = factory.create_fault(Injection(given["kind"], node.name, 0, 1, given["options"]), context)
+injection = Injection(fault=given["kind"], target=node.name, after=0, duration=1, options=given["options"])
+fault = factory.create_fault(injection, context)
 calls = 0
 def count(frame, event, _):
     global calls

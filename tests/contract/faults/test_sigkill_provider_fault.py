@@ -39,7 +39,7 @@ from drkit.common.progress import PlainReporter
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 token, endpoint, run, cluster, hit, last = sys.stdin.readline().split()
 power = HetznerPower(token, endpoint, PlainReporter(), pause=0.01)
-fault = factory.create_fault(Injection("power-off", hit, 0, 1),
+fault = factory.create_fault(Injection(fault="power-off", target=hit, after=0, duration=1),
     FaultContext(run, cluster, {}, power=power, watchdog=LocalWatchdog()))
 calls = 0
 def count(frame, event, _):
@@ -82,7 +82,7 @@ def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> str:
 
 def is_watched() -> bool:
     """Return whether a watchdog still holds the lock on a revert note."""
-    for path in watchdog.note_path("").parent.glob("*"):
+    for path in watchdog.note_file("").path.parent.glob("*"):
         with path.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -15,7 +15,7 @@ from drkit.common.errors import ClusterBusy
 from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
-from drkit.drill.run_suite import lock_drills
+from drkit.drill.undo_drills import lock_drills
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.faults.conftest import RUN
@@ -46,7 +46,7 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[HetznerStandIn]:
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
         power = HetznerPower(running.token, running.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
         fault = inject_faults.create_fault(
-            Injection("power-off", TARGET_NODE, 0.0, 1.0),
+            Injection(fault="power-off", target=TARGET_NODE, after=0.0, duration=1.0),
             FaultContext(RUN, CLUSTER, {}, power=power, allow_unwatched=True),
         )
         fault.arm(60.0)

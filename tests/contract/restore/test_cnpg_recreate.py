@@ -9,11 +9,11 @@ from typing import TypeVar
 
 import pytest
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import FIELD_MANAGER, Object, Operation, Resource, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
+from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.postgres.restore.cnpg_recreate import create_cluster, remove_old_cluster
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
@@ -21,7 +21,7 @@ from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi, memory_api
 from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret
 
-MAIN = PostgresCluster("postgres", "main-db")
+MAIN = Ref("postgres", "main-db")
 _Answer = TypeVar("_Answer")
 KINDS = (CLUSTERS, SECRETS, PODS, CLAIMS, VOLUMES, CONFIG_MAPS)
 LABEL = {"cnpg.io/cluster": "main-db"}

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import connect
+from drkit.common.values import Ref
 from drkit.sources.objects.restore.object_steps import (
     ApplyManifests,
     ApplySelectedObjects,
@@ -116,7 +116,7 @@ def test_pooler_secret_belongs_to_the_new_cluster_after_the_load(site: ClusterSi
     add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
     with restoring(site, mode) as work:
         if mode == "etcd":
-            remove_old_cluster(connect(site.api.access), PostgresCluster("shop", "db"), {}, RESTORE_ID)
+            remove_old_cluster(connect(site.api.access), Ref("shop", "db"), {}, RESTORE_ID)
         else:
             site.api.objects.clear()
             work.run("apply")

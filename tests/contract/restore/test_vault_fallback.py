@@ -15,7 +15,6 @@ from typing import Any, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
@@ -255,19 +254,11 @@ def test_from_vault_reports_sources_that_it_does_not_hold(empty_site: TwoVaultSi
     assert written["warnings"] == ["not backed up to vault offsite, so read from other vaults: globals/shop"]
 
 
-def test_diff_and_audit_fall_back(damaged_site: TwoVaultSite) -> None:
+def test_diff_falls_back(damaged_site: TwoVaultSite) -> None:
     """Commands that only look into archives use the second copy as well."""
     damaged_site.cluster.api.add(NODES, {"metadata": {"name": "k3s-w2"}, "spec": {}})
     damaged_site.backup()
     assert "k3s-w2" in str(damaged_site.run("points", "diff")["changes"])
-    assert (
-        len(
-            snapshot_from_point(
-                damaged_site.vaults.points().points[0], damaged_site.vaults, load_verifier(damaged_site.vaults.config)
-            ).topology["nodes"]
-        )
-        == 2
-    )
 
 
 def test_a_partial_copy_does_not_replace_a_complete_one() -> None:

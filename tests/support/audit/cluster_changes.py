@@ -10,8 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from drkit.audit.audit_snapshot import AuditSnapshot
-from tests.support.audit.reference_cluster import Objects, workload
+from tests.support.audit.reference_cluster import Objects, SampleCluster, workload
 
 Project = dict[str, list[dict[str, Any]]]
 
@@ -27,7 +26,7 @@ class Case:
     subjects: tuple[str, ...]
     objects: Callable[[Objects], object] = no_change
     project: Callable[[Project], object] = no_change
-    change_snapshot: Callable[[AuditSnapshot], AuditSnapshot] = lambda snapshot: snapshot
+    change_snapshot: Callable[[SampleCluster], SampleCluster] = lambda snapshot: snapshot
 
 
 def add_objects(kind: str, *objects: dict[str, Any]) -> Callable[[Objects], None]:
@@ -120,9 +119,9 @@ def instance_missing(by_kind: Objects) -> None:
     by_kind["clusters.postgresql.cnpg.io"][0]["status"]["readyInstances"] = 1
 
 
-def dumped_from(host: str, port: int) -> Callable[[AuditSnapshot], AuditSnapshot]:
+def dumped_from(host: str, port: int) -> Callable[[SampleCluster], SampleCluster]:
     """Back up the database through a connection string with this host and port."""
-    return with_backups(connections=(("docfast", host, port),))
+    return with_facts(connections=(("docfast", host, port),))
 
 
 def set_nodes(*replacements: dict[str, Any]) -> Callable[[Objects], None]:
@@ -222,16 +221,7 @@ def enable_proxy_protocol(project: Project) -> None:
         service["proxyprotocol"] = True
 
 
-def with_backups(**fields: Any) -> Callable[[AuditSnapshot], AuditSnapshot]:
-
-    def change(snapshot: AuditSnapshot) -> AuditSnapshot:
-        assert snapshot.backups is not None
-        return replace(snapshot, backups=replace(snapshot.backups, **fields))
-
-    return change
-
-
-def with_facts(**fields: Any) -> Callable[[AuditSnapshot], AuditSnapshot]:
+def with_facts(**fields: Any) -> Callable[[SampleCluster], SampleCluster]:
     return lambda snapshot: replace(snapshot, **fields)
 
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.rules.rule import Fix
+from tests.support.audit.reference_cluster import SampleCluster
 
 KINDS: Final = {
     "Deployment": "deployments.apps",
@@ -25,7 +25,7 @@ KINDS: Final = {
 _AGENTS: Final = ("k3s-w1", "k3s-w2")
 
 
-def apply_fixes(broken: AuditSnapshot, fixes: list[Fix]) -> AuditSnapshot:
+def apply_fixes(broken: SampleCluster, fixes: list[Fix]) -> SampleCluster:
     """Return a copy of the cluster with the fixes applied. Commands that do not affect a snapshot are ignored."""
     snapshot = copy.deepcopy(broken)
     for fix in fixes:
@@ -39,7 +39,7 @@ def apply_fixes(broken: AuditSnapshot, fixes: list[Fix]) -> AuditSnapshot:
         for line in fix.commands:
             for command in line.split(" && "):
                 snapshot = _run(snapshot, command)
-    return snapshot
+    return replace(snapshot)
 
 
 def merge(old: Any, new: Any) -> Any:
@@ -59,7 +59,7 @@ def _find_object(objects: Any, namespace: str, name: str) -> dict[str, Any] | No
     return next((o for o in objects if (o["metadata"].get("namespace", ""), o["metadata"]["name"]) == key), None)
 
 
-def _apply(snapshot: AuditSnapshot, patch: Mapping[str, Any]) -> AuditSnapshot:
+def _apply(snapshot: SampleCluster, patch: Mapping[str, Any]) -> SampleCluster:
     kind, meta = KINDS[patch["kind"]], patch["metadata"]
     old = _find_object(snapshot.objects(kind), meta.get("namespace", ""), meta["name"])
     if old is None:
@@ -71,7 +71,7 @@ def _apply(snapshot: AuditSnapshot, patch: Mapping[str, Any]) -> AuditSnapshot:
     return snapshot
 
 
-def reschedule(snapshot: AuditSnapshot, owner: dict[str, Any]) -> None:
+def reschedule(snapshot: SampleCluster, owner: dict[str, Any]) -> None:
     """Spread the pods of a changed object over the agents, if its spec requests spreading."""
     label = {"Cluster": "cnpg.io/cluster", "Pooler": "cnpg.io/poolerName"}.get(owner["kind"])
     labels = {label: owner["metadata"]["name"]} if label else owner["spec"].get("selector", {}).get("matchLabels", {})
@@ -91,7 +91,7 @@ def reschedule(snapshot: AuditSnapshot, owner: dict[str, Any]) -> None:
         pod["spec"]["nodeName"] = _AGENTS[number % len(_AGENTS)]
 
 
-def _configure_k3s(snapshot: AuditSnapshot, keys: Mapping[str, Any]) -> AuditSnapshot:
+def _configure_k3s(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCluster:
     """Replace the k3s arguments of every server with these configuration keys."""
     for node in snapshot.objects("nodes"):
         annotations = node["metadata"].get("annotations", {})
@@ -109,26 +109,14 @@ def _configure_k3s(snapshot: AuditSnapshot, keys: Mapping[str, Any]) -> AuditSna
     )
 
 
-def _configure_drkit(snapshot: AuditSnapshot, keys: Mapping[str, Any]) -> AuditSnapshot:
+def _configure_drkit(snapshot: SampleCluster, keys: Mapping[str, Any]) -> SampleCluster:
     """Simulate a backup with these ``drkit.yaml`` keys."""
-    assert snapshot.backups is not None
-    claims = {volume["claim"] for volume in keys.get("volumes", ())}
-    dumps = (
-        replace(snapshot.backups.sources[0], source=f"command/{entry['workload']}")
-        for entry in keys.get("command_sources", ())
-    )
+    dumps = (f"command/{entry['workload']}" for entry in keys.get("command_sources", ()))
     hosts = (vault["url"].rpartition("@")[2].partition("/")[0] for vault in keys.get("vaults", {}).values())
-    backups = replace(
-        snapshot.backups,
-        sources=(*snapshot.backups.sources, *dumps),
-        volumes=tuple(claim for claim in snapshot.backups.volumes if claim not in claims),
-        escrow=len(keys.get("escrow", {}).get("recipients", ())) or snapshot.backups.escrow,
-        places=(*snapshot.backups.places, *hosts),
-    )
-    return replace(snapshot, backups=backups)
+    return replace(snapshot, sources=(*snapshot.sources, *dumps), vault_locations=(*snapshot.vault_locations, *hosts))
 
 
-def _run(snapshot: AuditSnapshot, line: str) -> AuditSnapshot:
+def _run(snapshot: SampleCluster, line: str) -> SampleCluster:
     """Simulate a shell command, optionally fed by ``printf`` through a pipe."""
     words = shlex.split(line)
     stdin = words[2] if words[:2] == ["printf", "%s"] else ""
@@ -152,7 +140,7 @@ def _run(snapshot: AuditSnapshot, line: str) -> AuditSnapshot:
 _SWITCHES: Final = {"--use-private-ip", "--wait", "--deep", "--plan"}
 
 
-def _find_resource(snapshot: AuditSnapshot, collection: str, name: str) -> dict[str, Any]:
+def _find_resource(snapshot: SampleCluster, collection: str, name: str) -> dict[str, Any]:
     return next(
         resource
         for resource in snapshot.hetzner_resources(collection)
@@ -160,7 +148,7 @@ def _find_resource(snapshot: AuditSnapshot, collection: str, name: str) -> dict[
     )
 
 
-def _update_service(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _update_service(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     services = _find_resource(snapshot, "load_balancers", names[0])["services"]
     service = next(service for service in services if service["listen_port"] == int(flags["--listen-port"]))
     for flag, value in flags.items():
@@ -170,62 +158,62 @@ def _update_service(snapshot: AuditSnapshot, names: list[str], flags: Mapping[st
         service["proxyprotocol"] = flags["--proxy-protocol"] == "true"
 
 
-def _add_target(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _add_target(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     server_id = _find_resource(snapshot, "servers", flags["--server"])["id"]
     _find_resource(snapshot, "load_balancers", names[0])["targets"].append(
         {"type": "server", "server": {"id": server_id}}
     )
 
 
-def _remove_target(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _remove_target(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     server_id = _find_resource(snapshot, "servers", flags["--server"])["id"]
     balancer = _find_resource(snapshot, "load_balancers", names[0])
     balancer["targets"] = [target for target in balancer["targets"] if target["server"]["id"] != server_id]
 
 
-def _replace_rules(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _replace_rules(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     _find_resource(snapshot, "firewalls", names[0])["rules"] = json.loads(flags["given"])
 
 
-def _create_firewall(snapshot: AuditSnapshot, _: list[str], flags: Mapping[str, str]) -> None:
+def _create_firewall(snapshot: SampleCluster, _: list[str], flags: Mapping[str, str]) -> None:
     firewall = {"id": 99, "name": flags["--name"], "rules": json.loads(flags["given"]), "applied_to": []}
     if not any(
         other.get("name") == flags["--name"] for other in snapshot.hetzner_resources("firewalls")
     ):  # names are unique
-        snapshot.topology["hetzner"]["firewalls"].append(firewall)
+        snapshot.hetzner["firewalls"].append(firewall)
 
 
-def _attach_firewall(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _attach_firewall(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     server_id = _find_resource(snapshot, "servers", flags["--server"])["id"]
     _find_resource(snapshot, "firewalls", names[0])["applied_to"].append(
         {"type": "server", "server": {"id": server_id}}
     )
 
 
-def _rrset(snapshot: AuditSnapshot, names: list[str]) -> dict[str, Any]:
+def _rrset(snapshot: SampleCluster, names: list[str]) -> dict[str, Any]:
     sets = _find_resource(snapshot, "zones", names[0])["rrsets"]
     return next(rrset for rrset in sets if [rrset["name"], rrset["type"]] == names[1:])
 
 
-def _set_records(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _set_records(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     _rrset(snapshot, names)["records"] = [{"value": flags["--record"]}]
 
 
-def _delete_rrset(snapshot: AuditSnapshot, names: list[str], _: Mapping[str, str]) -> None:
+def _delete_rrset(snapshot: SampleCluster, names: list[str], _: Mapping[str, str]) -> None:
     rrset = _rrset(snapshot, names)
     _find_resource(snapshot, "zones", names[0])["rrsets"].remove(rrset)
 
 
-def _change_ttl(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _change_ttl(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     _rrset(snapshot, names)["ttl"] = int(flags["--ttl"])
 
 
-def _create_group(snapshot: AuditSnapshot, _: list[str], flags: Mapping[str, str]) -> None:
+def _create_group(snapshot: SampleCluster, _: list[str], flags: Mapping[str, str]) -> None:
     assert flags["--type"] == "spread"
-    snapshot.topology["hetzner"].setdefault("placement_groups", []).append({"id": 77, "name": flags["--name"]})
+    snapshot.hetzner.setdefault("placement_groups", []).append({"id": 77, "name": flags["--name"]})
 
 
-def _add_to_group(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
+def _add_to_group(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> None:
     groups = [
         server["placement_group"] for server in snapshot.hetzner_resources("servers") if server.get("placement_group")
     ]
@@ -234,7 +222,7 @@ def _add_to_group(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str,
     _find_resource(snapshot, "servers", names[0])["placement_group"] = group
 
 
-def _delete_budget(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> AuditSnapshot:
+def _delete_budget(snapshot: SampleCluster, names: list[str], flags: Mapping[str, str]) -> SampleCluster:
     kind = KINDS["PodDisruptionBudget"]
     budget = _find_object(snapshot.objects(kind), flags["--namespace"], names[0])
     assert budget is not None
@@ -244,20 +232,14 @@ def _delete_budget(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str
     )
 
 
-def _patch_map(snapshot: AuditSnapshot, names: list[str], flags: Mapping[str, str]) -> None:
-    config_map = _find_object(snapshot.objects("configmaps"), flags["--namespace"], names[0])
-    assert config_map is not None
-    config_map.update(merge(config_map, json.loads(flags["--patch"])))
-
-
-def _taint(snapshot: AuditSnapshot, names: list[str], _: Mapping[str, str]) -> None:
+def _taint(snapshot: SampleCluster, names: list[str], _: Mapping[str, str]) -> None:
     key, rest = names[1].split("=")
     node = _find_object(snapshot.objects("nodes"), "", names[0])
     assert node is not None
     node["spec"]["taints"] = [{"key": key, "value": rest.partition(":")[0], "effect": rest.partition(":")[2]}]
 
 
-_VERBS: Final[Mapping[tuple[str, ...], Callable[..., AuditSnapshot | None]]] = {
+_VERBS: Final[Mapping[tuple[str, ...], Callable[..., SampleCluster | None]]] = {
     ("hcloud", "load-balancer", "update-service"): _update_service,
     ("hcloud", "load-balancer", "add-target"): _add_target,
     ("hcloud", "load-balancer", "remove-target"): _remove_target,
@@ -270,6 +252,5 @@ _VERBS: Final[Mapping[tuple[str, ...], Callable[..., AuditSnapshot | None]]] = {
     ("hcloud", "placement-group", "create"): _create_group,
     ("hcloud", "server", "add-to-placement-group"): _add_to_group,
     ("kubectl", "delete", "poddisruptionbudget"): _delete_budget,
-    ("kubectl", "patch", "configmap"): _patch_map,
     ("kubectl", "taint", "nodes"): _taint,
 }

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from drkit.audit.audit_snapshot import (
-    AuditSnapshot,
-    BackupState,
-    CertificateInfo,
-    EtcdUsage,
-    ReplicationLag,
-    SourceBackup,
-)
+from drkit.audit.audit_snapshot import AuditSnapshot, CertificateInfo, EtcdUsage, ReplicationLag
+from drkit.audit.collect_snapshot import read_balancer_checks
+from drkit.cluster.views.cluster_view import ClusterView
+from drkit.common.values import Ref
+from tests.support.cluster_views import views_of
 
 Objects = dict[str, list[dict[str, Any]]]
 NOW = datetime(2026, 3, 1, 4, 0, tzinfo=UTC)
@@ -311,17 +309,32 @@ def hetzner() -> dict[str, list[dict[str, Any]]]:
     return {"servers": servers, "load_balancers": [balancer], "zones": [zone], "firewalls": [], "networks": []}
 
 
+@dataclass(frozen=True, kw_only=True)
+class SampleCluster(AuditSnapshot):
+    """A snapshot that keeps its documents. After changing them in place, ``replace`` it to renew the views."""
+
+    hetzner: dict[str, Any]
+    listed: Mapping[str, tuple[dict[str, Any], ...]]
+
+    def __post_init__(self) -> None:
+        vars(self).update(vars(ClusterView().with_objects(views_of(self.listed))))
+        vars(self).update(balancer_checks=tuple(read_balancer_checks(self)))
+
+    def objects(self, kind: str) -> tuple[dict[str, Any], ...]:
+        return self.listed.get(kind, ())
+
+
 def snapshot(
     change: Callable[[Objects], object] = lambda _: None,
     change_project: Callable[[dict[str, list[dict[str, Any]]]], object] = lambda _: None,
     **fields: Any,
-) -> AuditSnapshot:
+) -> SampleCluster:
     """Return the reference cluster with changes applied to its objects and its Hetzner project."""
     listed, project = reference(), hetzner()
     change(listed)
     change_project(project)
     objects = {kind: tuple(items) for kind, items in listed.items()}
-    return AuditSnapshot(**{"taken": NOW, "listed": objects, "topology": {"format": 1, "hetzner": project}, **fields})
+    return SampleCluster(**{"taken": NOW, "listed": objects, "hetzner": project, **fields})
 
 
 def claim(namespace: str, name: str, volume: str, **labels: str) -> dict[str, Any]:
@@ -418,7 +431,7 @@ def hardened(
     change: Callable[[Objects], object] = lambda _: None,
     change_project: Callable[[dict[str, list[dict[str, Any]]]], object] = lambda _: None,
     **fields: Any,
-) -> AuditSnapshot:
+) -> SampleCluster:
     """Return a cluster that passes every rule, with the given changes applied afterwards."""
 
     def objects(by_kind: Objects) -> None:
@@ -429,7 +442,6 @@ def hardened(
         _harden_project(resources)
         change_project(resources)
 
-    verified = NOW - timedelta(days=1)
     defaults: dict[str, Any] = {
         "datastore": "embedded-etcd",
         "etcd": (EtcdUsage("k3s-mgr", 64 * 1024 * 1024, 48 * 1024 * 1024, 2 * 1024**3),),
@@ -438,17 +450,9 @@ def hardened(
             CertificateInfo("etcd", "k3s-mgr: tls/etcd/client.crt", NOW + timedelta(days=200)),
             CertificateInfo("ingress", "Secret docfast/certificate", NOW + timedelta(days=60)),
         ),
-        "replication": (ReplicationLag("postgres/main-db", "main-db-2", 0.02, 8192),),
-        "backups": BackupState(
-            sources=(
-                SourceBackup("datastore", 3600.0, 172800.0, None),
-                SourceBackup("database/postgres/main-db/docfast", 3600.0, 46800.0, verified),
-            ),
-            complete=True,
-            verified=verified,
-            escrow=2,
-            places=("hetzner", "example"),
-            connections=(("billing", "billing-db.example", 5432),),
-        ),
+        "replication": (ReplicationLag(Ref("postgres", "main-db"), "main-db-2", 0.02, 8192),),
+        "sources": ("datastore", "database/postgres/main-db/docfast"),
+        "vault_locations": ("hetzner", "example"),
+        "connections": (("billing", "billing-db.example", 5432),),
     }
     return snapshot(objects, project, **{**defaults, **fields})

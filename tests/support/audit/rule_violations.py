@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage, ReplicationLag, SourceBackup
+from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage, ReplicationLag
 from drkit.cluster.declared_patches import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.object_diff import CHANGED, FieldChange, ObjectChange
+from drkit.common.values import Ref
 from tests.support.audit.cluster_changes import (
     Case,
     add_objects,
@@ -31,7 +32,6 @@ from tests.support.audit.cluster_changes import (
     set_nodes,
     single_replica,
     update_servers,
-    with_backups,
     with_facts,
 )
 from tests.support.audit.reference_cluster import NOW, budget, claim, node, pods, volume
@@ -196,7 +196,7 @@ CASES = [
         "postgres-replication-lag",
         ("postgres/main-db, main-db-2",),
         change_snapshot=with_facts(
-            replication=(ReplicationLag("postgres/main-db", "main-db-2", 0.1, 64 * 1024 * 1024),)
+            replication=(ReplicationLag(Ref("postgres", "main-db"), "main-db-2", 0.1, 64 * 1024 * 1024),)
         ),
     ),
     Case(
@@ -212,11 +212,6 @@ CASES = [
             add_objects("persistentvolumes", volume("pvc-9", "docfast", "uploads")),
             add_objects("persistentvolumeclaims", claim("docfast", "uploads", "pvc-9")),
         ),
-    ),
-    Case(
-        "volume-in-no-backup",
-        ("PersistentVolumeClaim docfast/uploads",),
-        change_snapshot=with_backups(volumes=("docfast/uploads",)),
     ),
     *(
         Case(
@@ -277,24 +272,6 @@ CASES = [
         ),
     ),
     Case(
-        "secret-in-configmap",
-        ("ConfigMap docfast/a",),
-        add_objects("configmaps", config_map("a", DB_PASSWORD="hunter2")),
-    ),
-    Case(
-        "secret-in-configmap",
-        ("ConfigMap docfast/b",) * 3,
-        add_objects(
-            "configmaps",
-            config_map(
-                "b",
-                uri="postgresql://docfast:hunter2@db/docfast",
-                pem="-----BEGIN RSA PRIVATE KEY-----\nMIIB\n",
-                env="HOST=db\nAPI_KEY=0123456789abcdef\n",
-            ),
-        ),
-    ),
-    Case(
         "patches-drifted",
         ("Deployment kube-system/coredns", "Pooler postgres/main-db-pooler"),
         change_snapshot=with_facts(
@@ -314,30 +291,5 @@ CASES = [
             patches=(PatchResult(0, "PodDisruptionBudget docfast/docfast", REFUSED, reason="object not found"),)
         ),
     ),
-    Case(
-        "no-backup",
-        ("backups",),
-        change_snapshot=with_backups(sources=(SourceBackup("datastore", None, 172800.0, None),)),
-    ),
-    Case(
-        "backup-old",
-        ("source datastore",),
-        change_snapshot=with_backups(sources=(SourceBackup("datastore", 180000.0, 172800.0, None),)),
-    ),
-    Case(
-        "backup-incomplete",
-        ("source topology",),
-        change_snapshot=with_backups(
-            sources=(SourceBackup("datastore", 60.0, 172800.0, None), SourceBackup("topology", None, 172800.0, None))
-        ),
-    ),
-    Case("backup-incomplete", ("backups",), change_snapshot=with_backups(complete=False)),
-    Case("backup-unverified", ("backups",), change_snapshot=with_backups(verified=NOW - timedelta(days=8))),
-    Case(
-        "backup-never-restored",
-        ("source database/x",),
-        change_snapshot=with_backups(sources=(SourceBackup("database/x", 60.0, 46800.0, None),)),
-    ),
-    Case("no-escrow", ("keys",), change_snapshot=with_backups(escrow=0)),
-    Case("one-provider", ("backups",), change_snapshot=with_backups(places=("hetzner", "hetzner"))),
+    Case("one-provider", ("backups",), change_snapshot=with_facts(vault_locations=("hetzner", "hetzner"))),
 ]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import cache
-from typing import Any
 
+from drkit.common.clock import parse_timestamp
 from drkit.drill import record
 from drkit.drill.record import FAILED, OK, UNKNOWN, BeginEntry, ClusterEvent, FaultPhase, ProbeResult, RecordEntry
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
@@ -35,25 +34,38 @@ TITLE = "EXAMPLE, made-up figures: the worker with the PostgreSQL primary loses 
 LENGTH = 150.0
 FAULT, REVERTED = 30.0, 95.0
 
-PAGE = Probe("page/docfast.example", "http", "https://docfast.example/health", 0.1, 2.0, 15.0)
-WRITE = Probe("sql-write/main-db", "sql-write", "10.0.0.3:5432/drkit_drill", 0.2, 2.0, 40.0, session=True)
-API = Probe("kube-api/k3s-mgr", "kube-api", "https://10.0.0.2:6443/readyz", 0.2, 2.0, 10.0)
-CONTROL = Probe("control", "control", "127.0.0.1", 0.2, 1.0, None)
-DRILL = Drill(
-    SCENARIO,
-    TITLE,
-    20.0,
-    (PAGE, WRITE, API),
-    (Injection("power-off", "k3s-w2", 0.0, 65.0),),
-    10,
-    120.0,
-    (PROMOTED, RESCHEDULED),
-    (NOTHING_LOST, ONE_PRIMARY),
+PAGE = Probe(
+    name="page/docfast.example",
+    kind="http",
+    where="https://docfast.example/health",
+    every=0.1,
+    timeout=2.0,
+    window=15.0,
 )
-PREDICTED: dict[str, dict[str, Any]] = {
-    PAGE.name: {"seconds": 17.0, "error": 5.0, "parts": [[BALANCER, 16.0], [RECONNECTION, 1.0]]},
-    WRITE.name: {"seconds": 27.0, "error": 9.0, "parts": [[DETECTION, 17.5], [PROMOTION, 3.5], [RECONNECTION, 6.0]]},
-}
+WRITE = Probe(
+    name="sql-write/main-db",
+    kind="sql-write",
+    where="10.0.0.3:5432/drkit_drill",
+    every=0.2,
+    timeout=2.0,
+    window=40.0,
+    session=True,
+)
+API = Probe(
+    name="kube-api/k3s-mgr", kind="kube-api", where="https://10.0.0.2:6443/readyz", every=0.2, timeout=2.0, window=10.0
+)
+CONTROL = Probe(name="control", kind="control", where="127.0.0.1", every=0.2, timeout=1.0, window=None)
+DRILL = Drill(
+    scenario=SCENARIO,
+    title=TITLE,
+    steady_seconds=20.0,
+    probes=(PAGE, WRITE, API),
+    injections=(Injection(fault="power-off", target="k3s-w2", after=0.0, duration=65.0),),
+    needed=10,
+    settle_seconds=120.0,
+    expect=(PROMOTED, RESCHEDULED),
+    invariants=(NOTHING_LOST, ONE_PRIMARY),
+)
 _OUTAGES = {PAGE.name: (30.6, 44.8), WRITE.name: (30.4, 54.2)}
 
 
@@ -113,9 +125,7 @@ def entries() -> list[RecordEntry]:
     phases = ((29.2, record.ARMED), (FAULT, record.SENT), (30.4, record.ACKNOWLEDGED), (31.2, record.CONFIRMED))
     body += [FaultPhase(at, 0, phase) for at, phase in phases]
     body += [FaultPhase(94.1, 0, record.REVERTING), FaultPhase(REVERTED, 0, record.REVERTED)]
-    begin = BeginEntry(
-        0.0, RUN, "2026-11-22T02:45:00.000Z", DRILL.as_json(), "0", "docfast", lab=True, predicted=PREDICTED
-    )
+    begin = BeginEntry(0.0, RUN, parse_timestamp("2026-11-22T02:45:00.000Z"), DRILL, "0", "docfast", lab=True)
     return [begin, *sorted([*body, *events()], key=lambda entry: entry.at)]
 
 
@@ -123,11 +133,10 @@ def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
     requests = list(probe_requests(probe, session=session))
     outages = _outages(probe, requests)
     longest = outages[0].seconds if outages else 0.0
-    expected = PREDICTED.get(probe.name, {})
     return ProbeSeries(
-        probe.name,
-        probe.kind,
-        probe.where,
+        probe=probe.name,
+        kind=probe.kind,
+        where=probe.where,
         session=session,
         every=probe.every,
         window=probe.window,
@@ -140,8 +149,6 @@ def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
         lateness_p99=0.0009,
         latency_p50=0.009 if session else 0.017,
         latency_p99=0.023,
-        predicted=expected.get("seconds"),
-        predicted_error=expected.get("error"),
     )
 
 
@@ -151,20 +158,42 @@ def _outages(probe: Probe, requests: list[ProbeResult]) -> tuple[Outage, ...]:
     first, end = _OUTAGES[probe.name]
     within = [request for request in requests if first - 1e-6 <= request.due < end - 1e-6]
     failed = [request for request in within if request.outcome != OK]
-    counts = (len(failed), len(within), len(within) - len(failed))
-    return (Outage(first, failed[-1].due, end, round(end - first, 3), probe.every, *counts, _PARTS[probe.name]),)
+    failures, sent, flapped = (len(failed), len(within), len(within) - len(failed))
+    return (
+        Outage(
+            first_failure=first,
+            last_failure=failed[-1].due,
+            first_success=end,
+            seconds=round(end - first, 3),
+            error=probe.every,
+            failed=failures,
+            sent=sent,
+            flapped=flapped,
+            parts=_PARTS[probe.name],
+        ),
+    )
 
 
 _PARTS = {
     PAGE.name: (
-        OutagePart(BALANCER, 30.6, 44.6, "the load balancer took k3s-w2:443 for unhealthy after 3 checks"),
-        OutagePart(RECONNECTION, 44.6, 44.8, "first of 10 successes in a row"),
+        OutagePart(
+            name=BALANCER,
+            started=30.6,
+            ended=44.6,
+            evidence="the load balancer took k3s-w2:443 for unhealthy after 3 checks",
+        ),
+        OutagePart(name=RECONNECTION, started=44.6, ended=44.8, evidence="first of 10 successes in a row"),
     ),
     WRITE.name: (
-        OutagePart(DETECTION, 30.4, 46.1, "node k3s-w2 not ready after 10.8 s; failing over after 16.1 s"),
-        OutagePart(PROMOTION, 46.1, 47.9, "main-db-2 promoted"),
-        OutagePart(RECONNECTION, 47.9, 52.6, "the pooler answered from 10.42.1.5"),
-        OutagePart(OTHER, 52.6, 54.2, "nothing was seen"),
+        OutagePart(
+            name=DETECTION,
+            started=30.4,
+            ended=46.1,
+            evidence="node k3s-w2 not ready after 10.8 s; failing over after 16.1 s",
+        ),
+        OutagePart(name=PROMOTION, started=46.1, ended=47.9, evidence="main-db-2 promoted"),
+        OutagePart(name=RECONNECTION, started=47.9, ended=52.6, evidence="the pooler answered from 10.42.1.5"),
+        OutagePart(name=OTHER, started=52.6, ended=54.2, evidence="nothing was seen"),
     ),
 }
 
@@ -175,57 +204,67 @@ def passed() -> Verdict:
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))
     writes = [request for session in (False, True) for request in probe_requests(WRITE, session=session)]
     return Verdict(
-        RUN,
-        SCENARIO,
-        TITLE,
-        "docfast",
-        "2026-11-22T02:45:00.000Z",
-        PASSED,
-        (),
-        ("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
-        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, REVERTED, "the provider reports the server as off"),),
-        (
-            Milestone(PROMOTED, "main-db-2", 47.9, 17.9),
-            Milestone(RESCHEDULED, "docfast/web-6c5d9-tt7kd", 51.9, 21.9),
+        run=RUN,
+        scenario=SCENARIO,
+        title=TITLE,
+        cluster="docfast",
+        started=parse_timestamp("2026-11-22T02:45:00.000Z"),
+        outcome=PASSED,
+        reasons=(),
+        notes=("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
+        faults=(
+            FaultTimes(
+                fault="power-off",
+                target="k3s-w2",
+                sent=FAULT,
+                acknowledged=30.4,
+                observed=31.2,
+                reverted=REVERTED,
+                message="the provider reports the server as off",
+            ),
         ),
-        series,
-        (
+        recoveries=(
+            Milestone(kind=PROMOTED, subject="main-db-2", at=47.9, after=17.9),
+            Milestone(kind=RESCHEDULED, subject="docfast/web-6c5d9-tt7kd", at=51.9, after=21.9),
+        ),
+        series=series,
+        ledgers=(
             WriteSummary(
-                WRITE.name,
-                sum(write.outcome == OK for write in writes),
-                sum(write.outcome == FAILED for write in writes),
-                sum(write.outcome == UNKNOWN for write in writes),
+                probe=WRITE.name,
+                acknowledged=sum(write.outcome == OK for write in writes),
+                failed=sum(write.outcome == FAILED for write in writes),
+                unknown=sum(write.outcome == UNKNOWN for write in writes),
                 unknown_committed=2,
                 missing=(("main-db-1", 0), ("main-db-2", 0)),
             ),
         ),
-        LENGTH,
-        DRILL.expect,
-        DRILL.hold,
+        ended=LENGTH,
+        expect=DRILL.expect,
+        invariants=DRILL.invariants,
     )
 
 
 def exceeded() -> Verdict:
     """Return a verdict in which the page exceeded a window of 10 s."""
     verdict = passed()
-    page = replace(verdict.series[0], window=10.0, beyond=4.2)
+    page = verdict.series[0].replace(window=10.0, beyond=4.2)
     reasons = (f"{PAGE.name} was down for 14.2 s, more than 10 s",)
-    return replace(verdict, outcome=EXCEEDED, reasons=reasons, series=(page, *verdict.series[1:]))
+    return verdict.replace(outcome=EXCEEDED, reasons=reasons, series=(page, *verdict.series[1:]))
 
 
 def lost() -> Verdict:
     """Return a verdict with three lost writes."""
     verdict = passed()
-    ledger = replace(verdict.ledgers[0], lost=(120, 121, 122), missing=(("main-db-1", 3), ("main-db-2", 3)))
-    return replace(verdict, outcome=LOST, reasons=("3 acknowledged writes were lost",), ledgers=(ledger,))
+    ledger = verdict.ledgers[0].replace(lost=(120, 121, 122), missing=(("main-db-1", 3), ("main-db-2", 3)))
+    return verdict.replace(outcome=LOST, reasons=("3 acknowledged writes were lost",), ledgers=(ledger,))
 
 
 def invalid() -> Verdict:
     """Return a verdict with an unconfirmed fault."""
     verdict = passed()
-    faults = (replace(verdict.faults[0], observed=None, message="not seen within 20 s"),)
+    faults = (verdict.faults[0].replace(observed=None, message="not seen within 20 s"),)
     reasons = ("power-off of k3s-w2 could not be confirmed", "the prober was late: 41 ms at the 99th percentile")
-    return replace(verdict, outcome=INVALID, reasons=reasons, faults=faults)
+    return verdict.replace(outcome=INVALID, reasons=reasons, faults=faults)
 
 
 def nightly_verdicts() -> list[Verdict]:
@@ -237,14 +276,14 @@ def nightly_verdicts() -> list[Verdict]:
         series = list(verdict.series)
         for index, factor in ((0, 1.0), (1, 1.7)):
             window = 14.0 if index == 0 and night >= 9 else series[index].window or 0.0
-            outage = replace(series[index].outages[0], seconds=round(seconds * factor, 1))
+            outage = series[index].outages[0].replace(seconds=round(seconds * factor, 1))
             excess = round(outage.seconds - window, 3)
-            series[index] = replace(
-                series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=excess
+            series[index] = series[index].replace(
+                outages=(outage,), longest=outage.seconds, window=window, beyond=excess
             )
         worst = max(measured.beyond or 0.0 for measured in series[:2])
         outcome = EXCEEDED if worst > 0 and verdict.outcome == PASSED else verdict.outcome
         day = f"202611{night + 10:02}T024500Z"
-        run, started = f"{day}-{SCENARIO}", f"2026-11-{night + 10:02}T02:45:00.000Z"
-        verdicts.append(replace(verdict, run=run, started=started, outcome=outcome, series=tuple(series)))
+        run, started = f"{day}-{SCENARIO}", parse_timestamp(f"2026-11-{night + 10:02}T02:45:00.000Z")
+        verdicts.append(verdict.replace(run=run, started=started, outcome=outcome, series=tuple(series)))
     return verdicts

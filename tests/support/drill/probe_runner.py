@@ -29,9 +29,9 @@ class _IdleClockSelector(selectors.DefaultSelector):
     now = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        began = time.monotonic()
+        started = time.monotonic()
         events = super().select(timeout)
-        waited = time.monotonic() - began
+        waited = time.monotonic() - started
         self.now += waited if timeout is None else min(waited, timeout)
         return events
 
@@ -120,20 +120,23 @@ async def run_probes(
         timeout: seconds before a request fails.
         session: whether to probe over a long-lived connection too.
     """
-    with _LoopRecorder(path, asyncio.get_running_loop().time()) as recorder:
-        run = ProbeRun(recorder)
-        writer = RecordWriter(recorder, run.errors.append)
-        probes = {name: Probe(name, "of a test", name, every, timeout, None, session=session) for name in kinds}
-        specs = [(probes[name], kind.writes) for name, kind in kinds.items()]
-        series: Sequence[SeriesRunner] = [
-            SeriesRunner(timetable, kinds[timetable.probe], timeout, recorder, writer, run.errors.append, lambda: None)
-            for timetable in build_timetables(specs, recorder.at() + 0.01)
-        ]
-        for runner in series:
-            runner.start()
-        try:
-            yield run
-        finally:
-            await asyncio.gather(*(runner.stop() for runner in series))
-            writer.close()
-        assert not run.errors
+    recorder = _LoopRecorder(path, asyncio.get_running_loop().time())
+    run = ProbeRun(recorder)
+    writer = RecordWriter(recorder, run.errors.append)
+    probes = {
+        name: Probe(name=name, kind="of a test", where=name, every=every, timeout=timeout, window=None, session=session)
+        for name in kinds
+    }
+    specs = [(probes[name], kind.writes) for name, kind in kinds.items()]
+    series: Sequence[SeriesRunner] = [
+        SeriesRunner(timetable, kinds[timetable.probe], timeout, recorder, writer, run.errors.append, lambda: None)
+        for timetable in build_timetables(specs, recorder.at() + 0.01)
+    ]
+    for runner in series:
+        runner.start()
+    try:
+        yield run
+    finally:
+        await asyncio.gather(*(runner.stop() for runner in series))
+        writer.close()
+    assert not run.errors

@@ -22,8 +22,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
+from drkit.common.clock import parse_timestamp
+from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.record import (
     BeginEntry,
@@ -35,6 +37,7 @@ from drkit.drill.record import (
     ProberUsage,
     RecordEntry,
     SteadyStateCheck,
+    record_journal,
 )
 from drkit.drill.resolved_scenario import (
     API_SERVICE,
@@ -56,17 +59,17 @@ OLD_SERVER, NEW_SERVER = "10.42.1.5", "10.42.2.7"
 WORKER = "k3s-w1"
 LATENCY = 0.02
 """The response time of a successful request, in seconds."""
-_APP, _DNS, _DATABASE = ("docfast/docfast",), ("kube-system/coredns",), ("postgres/main-db",)
+_APP, _DNS, _DATABASE = (Ref("docfast", "docfast"),), (Ref("kube-system", "coredns"),), (Ref("postgres", "main-db"),)
 _SQL = RequestPath(
-    services=("postgres/main-db-pooler", "postgres/main-db-rw"),
-    workloads=("postgres/main-db-pooler", *_DATABASE),
+    services=(Ref("postgres", "main-db-pooler"), Ref("postgres", "main-db-rw")),
+    workloads=(Ref("postgres", "main-db-pooler"), *_DATABASE),
     databases=_DATABASE,
     pooled=True,
 )
 PATHS = {
     HTTP: RequestPath(ports=("443",), services=_APP, workloads=_APP, lost=_APP, databases=_DATABASE),
     TCP: RequestPath(ports=("443",)),
-    DNS: RequestPath(services=("kube-system/kube-dns",), workloads=_DNS, lost=_DNS),
+    DNS: RequestPath(services=(Ref("kube-system", "kube-dns"),), workloads=_DNS, lost=_DNS),
     KUBE_API: RequestPath(services=(API_SERVICE,)),
     SQL_READ: _SQL,
     SQL_WRITE: _SQL,
@@ -80,7 +83,7 @@ class RecordBuilder:
 
     Attributes:
         fault_at: seconds from the start of the record to the fault.
-        lasts: seconds from the fault to its revert.
+        duration: seconds from the fault to its revert.
         after: seconds from the revert until the probes stop.
     """
 
@@ -88,7 +91,7 @@ class RecordBuilder:
     title: str = "A worker loses its power"
     steady: float = 10.0
     fault_at: float = 12.0
-    lasts: float = 40.0
+    duration: float = 40.0
     after: float = 20.0
     settle: float = 60.0
     needed: int = 3
@@ -99,14 +102,13 @@ class RecordBuilder:
     rows: list[InstanceRows] = field(default_factory=list)
     events: list[ClusterEvent] = field(default_factory=list)
     expect: tuple[str, ...] = ()
-    hold: tuple[str, ...] = ()
+    invariants: tuple[str, ...] = ()
     during: str = ""
-    predicted: dict[str, Any] = field(default_factory=dict)
     promoted_at: float = math.inf
 
     @property
     def reverted_at(self) -> float:
-        return self.fault_at + self.lasts
+        return self.fault_at + self.duration
 
     @property
     def stopped_at(self) -> float:
@@ -127,7 +129,17 @@ class RecordBuilder:
 
         Writes use rows 0, 1, 2 and so on. Writes in the last tenth of an outage have an unknown outcome.
         """
-        self.probes.append(Probe(name, kind, f"{kind}://{name}", every, timeout, window, session=session))
+        self.probes.append(
+            Probe(
+                name=name,
+                kind=kind,
+                where=f"{kind}://{name}",
+                every=every,
+                timeout=timeout,
+                window=window,
+                session=session,
+            )
+        )
         for long_lived in (False, True) if session else (False,):
             for number in range(int(self.stopped_at / every)):
                 self.requests.append(self._request(self.probes[-1], number, outages, session=long_lived))
@@ -166,7 +178,11 @@ class RecordBuilder:
 
     def event(self, after: float, kind: str, subject: str, *, stamp: str = "", **details: str) -> Self:
         """Add a cluster event, observed ``after`` seconds after the fault."""
-        self.events.append(ClusterEvent(round(self.fault_at + after, 6), kind, subject, details, stamp))
+        self.events.append(
+            ClusterEvent(
+                round(self.fault_at + after, 6), kind, subject, details, parse_timestamp(stamp) if stamp else None
+            )
+        )
         return self
 
     def expecting(self, *events: str) -> Self:
@@ -176,13 +192,7 @@ class RecordBuilder:
 
     def requiring(self, *invariants: str) -> Self:
         """Add invariants that must hold."""
-        self.hold += invariants
-        return self
-
-    def predicting(self, probe: str, seconds: float, error: float, *parts: tuple[str, float]) -> Self:
-        """Add the predicted outage of a probe."""
-        encoded = [list(part) for part in parts]
-        self.predicted[probe] = {"seconds": seconds, "error": error, "parts": encoded}
+        self.invariants += invariants
         return self
 
     def instance(self, name: str, role: str, *, missing: Sequence[int] = (), probe: str = "", error: str = "") -> Self:
@@ -206,18 +216,20 @@ class RecordBuilder:
         ]
 
     def drill(self) -> Drill:
-        injection = Injection("power-off", self.target, self.fault_at - self.steady, self.lasts)
+        injection = Injection(
+            fault="power-off", target=self.target, after=self.fault_at - self.steady, duration=self.duration
+        )
         return Drill(
-            self.scenario,
-            self.title,
-            self.steady,
-            tuple(self.probes),
-            (injection,),
-            self.needed,
-            self.settle,
-            self.expect,
-            self.hold,
-            self.during,
+            scenario=self.scenario,
+            title=self.title,
+            steady_seconds=self.steady,
+            probes=tuple(self.probes),
+            injections=(injection,),
+            needed=self.needed,
+            settle_seconds=self.settle,
+            expect=self.expect,
+            invariants=self.invariants,
+            during=self.during,
         )
 
     def entries(self) -> list[RecordEntry]:
@@ -226,14 +238,13 @@ class RecordBuilder:
         begin = BeginEntry(
             at=0.0,
             run=f"20261122T024500Z-{self.scenario}",
-            started="2026-11-22T02:45:00.000Z",
-            drill=drill.as_json(),
+            started=parse_timestamp("2026-11-22T02:45:00.000Z"),
+            drill=drill,
             version="0.7.0",
             cluster="docfast",
             lab=True,
             stand_ins=self.stand_ins,
-            predicted=self.predicted,
-            paths={probe.name: PATHS[probe.kind].as_json() for probe in self.probes if probe.kind in PATHS},
+            paths={probe.name: PATHS[probe.kind] for probe in self.probes if probe.kind in PATHS},
         )
         control = [
             self._request(CONTROL_PROBE, number, (), session=False)
@@ -244,7 +255,8 @@ class RecordBuilder:
         return [begin, *sorted(body, key=lambda entry: entry.at), EndEntry(self.stopped_at + 2, record.DONE)]
 
     def write(self, path: Path) -> Path:
-        path.write_bytes(b"".join(record.to_line(entry) for entry in self.entries()))
+        path.unlink(missing_ok=True)
+        record_journal(path).extend(self.entries())
         return path
 
     def _phases(self) -> list[FaultPhase]:
@@ -260,8 +272,8 @@ class RecordBuilder:
 
     def _steady(self) -> list[SteadyStateCheck]:
         return [
-            SteadyStateCheck(self.fault_at - 1, record.BEFORE, holds=True),
-            SteadyStateCheck(self.reverted_at + self.after / 2, record.AFTER, holds=True),
+            SteadyStateCheck(self.fault_at - 1, record.BEFORE, healthy=True),
+            SteadyStateCheck(self.reverted_at + self.after / 2, record.AFTER, healthy=True),
         ]
 
     def _all_rows(self) -> list[InstanceRows]:
@@ -296,7 +308,6 @@ def typical_drill() -> RecordBuilder:
         .event(10.1, record.NODE_NOT_READY, WORKER, stamp="2026-11-22T02:45:22Z")
         .event(10.2, record.ENDPOINT_REMOVED, "docfast/docfast", pod="docfast-1", node=WORKER)
         .event(14.3, record.TARGET_UNHEALTHY, f"{WORKER}:443")
-        .predicting("page/docfast.example", 12.5, 3.0, ("load balancer check", 12.5))
         .expecting("promoted")
         .requiring("no acknowledged write lost", "one primary")
     )

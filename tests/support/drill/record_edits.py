@@ -18,7 +18,7 @@ PAGE = "page"
 
 def page_drill(outage_seconds: float = 5.0, *, window: float | None = 15.0, every: float = 0.5) -> RecordBuilder:
     """Return a drill in which a page is down for ``outage_seconds``, starting at the fault."""
-    return RecordBuilder(lasts=20, after=10).probe(
+    return RecordBuilder(duration=20, after=10).probe(
         PAGE, HTTP, every=every, window=window, outages=[(0.0, outage_seconds)] if outage_seconds else []
     )
 

@@ -23,7 +23,6 @@ from tests.support.waiting import until
 LABEL = "drkit-tests.faults"
 NAME = "server-1"
 PEER, PEER_PORT = "10.99.0.2", 6443
-MEMORY = 2 * 2**30
 SMALL_DISK, SMALL_BYTES = "/mnt/small", 16 * 2**20
 # Volumes below /sys/fs are not visible in other containers.
 _SETUP = f"""
@@ -74,12 +73,11 @@ class Machine:
         return self.succeeds(f"timeout 1 bash -c '</dev/tcp/{PEER}/{PEER_PORT}'")
 
     def list_leftovers(self) -> str:
-        """Return the files, units, tables and devices that drills left behind."""
+        """Return the files, units and tables that drills left behind."""
         return self.sh(
             "ls /run/drkit-drill /var/lib/drkit-drill /mnt/small 2>/dev/null | grep drkit-drill-;"
             "ls /run/drkit-drill 2>/dev/null;"
-            "systemctl list-units --all --plain --no-legend 'drkit-drill-*'; nft list tables | grep drkit_drill;"
-            "tc qdisc show | grep d217"
+            "systemctl list-units --all --plain --no-legend 'drkit-drill-*'; nft list tables | grep drkit_drill"
         ).stdout.strip()
 
     def wait_until_healthy(self) -> None:
@@ -113,8 +111,6 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
         network=name,
         address=address,
         disks={"var": "/var"},
-        mem_limit=MEMORY,
-        memswap_limit=MEMORY,
     )
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
     server.with_copy_into_container(directory / "key.pub", generated_files.AUTHORIZED_KEYS, 0o600)

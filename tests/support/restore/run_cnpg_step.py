@@ -13,11 +13,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.progress import PlainReporter
+from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore import owners
 from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, target_database
@@ -45,7 +45,7 @@ class RestoreSteps:
     def __init__(self, config: Path, cluster_name: str, restore: str) -> None:
         setup = open_site(config)
         namespace, _, name = cluster_name.partition("/")
-        self.cluster, self.restore, self.vaults = PostgresCluster(namespace, name), restore, setup.vaults
+        self.cluster, self.restore, self.vaults = Ref(namespace, name), restore, setup.vaults
         kube = connect_cluster(setup.config.cluster)
         assert kube is not None
         self.kube: HttpApi = kube

@@ -20,19 +20,19 @@ from typer.testing import CliRunner
 
 from drkit.audit import audit_report, k3s_servers
 from drkit.audit.audit_snapshot import BACKUPS
-from drkit.audit.evaluate import LEVEL_TITLES, MULTI_SERVER_TITLE, determine_level, run_audit
+from drkit.audit.availability_level import LEVEL_TITLES, MULTI_SERVER_TITLE, determine_level
 from drkit.audit.rules import RULES
-from drkit.audit.rules.rule import SEVERITIES
-from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
+from drkit.audit.rules.rule import RISKS
+from drkit.audit.run_audit import evaluate_snapshot
+from drkit.audit.runbook_pages import list_runbooks
 from drkit.cli.main import app
-from drkit.drill.resolved_scenario import PROBE_KINDS
+from drkit.cluster.views.data_views import SecretView
+from drkit.cluster.views.network_views import IngressView
+from drkit.common.values import Ref, to_document
 from tests.support import html_checks
-from tests.support.audit.cluster_changes import add_objects, config_map
-from tests.support.audit.reference_cluster import NOW, Objects, hardened, node, snapshot
+from tests.support.audit.cluster_changes import add_objects
+from tests.support.audit.reference_cluster import NOW, Objects, hardened, node, snapshot, workload
 from tests.support.audit.rule_violations import CASES
-
-GUIDES = load_pages_by_path(runbook_directory())
-TUNED = "lb.interval=3s,lb.timeout=1s,node.grace=20s"
 
 
 def nodes(*replacements: dict[str, Any]) -> Callable[[Objects], None]:
@@ -77,31 +77,6 @@ def test_several_servers_with_external_datastore_survive_a_node_loss(datastore: 
     assert "make the datastore highly available" in level.next[0]
 
 
-def test_outage_table_has_a_row_for_every_probe_and_failure() -> None:
-    rows = run_audit(snapshot(), "docfast").outages
-    kinds = {row.probe.partition(" ")[0] for row in rows}
-    assert kinds == set(PROBE_KINDS) - {"tcp"}
-    http_failures = {row.failure for row in rows if row.probe == "http docfast.example"}
-    assert http_failures == {
-        "a worker is lost",
-        "a control plane is lost",
-        "a node is isolated",
-        "a node is drained",
-        "a pod is deleted",
-        "a target is removed",
-    }
-    assert len({(row.probe, row.failure) for row in rows}) == len(rows)
-
-
-def test_what_if_shows_windows_before_and_after() -> None:
-    report = run_audit(snapshot(), "docfast", overrides=TUNED)
-    assert {rule.id for rule, _ in report.findings()} & {"balancer-checks-slow", "node-loss-noticed-late"} == set()
-    output = "\n".join(audit_report.render_text(report))
-    assert f"PREDICTED OUTAGES with {TUNED}" in output
-    assert "18.5 ± 8.5 s" in output
-    assert "48.5 ± 8.5 s" in output
-
-
 @pytest.mark.parametrize(
     ("rule", "severity"),
     [
@@ -113,46 +88,43 @@ def test_what_if_shows_windows_before_and_after() -> None:
 )
 def test_audit_fails_at_the_given_severity_and_above(rule: str, severity: str) -> None:
     case = next(case for case in CASES if case.rule == rule)
-    report = run_audit(case.change_snapshot(hardened(case.objects, case.project)), "docfast")
-    filtered = replace(report, rule_results=tuple(result for result in report.rule_results if result.rule.id == rule))
-    failing_thresholds = [threshold for threshold in SEVERITIES if filtered.count_at_least(threshold)]
-    assert failing_thresholds == list(SEVERITIES[SEVERITIES.index(severity) :])
-    assert not run_audit(hardened(), "docfast").count_at_least("low")
+    report = evaluate_snapshot(case.change_snapshot(hardened(case.objects, case.project)), "docfast")
+    filtered = report.replace(findings=tuple(finding for finding in report.findings if finding.code == rule))
+    failing_thresholds = [threshold for threshold in RISKS if filtered.count_at_least(threshold)]
+    assert failing_thresholds == list(RISKS)[list(RISKS).index(severity) :]
+    assert not evaluate_snapshot(hardened(), "docfast").count_at_least("low")
 
 
 def test_text_lists_unchecked_rules_with_the_reason() -> None:
-    without_backups = replace(hardened(), backups=None, unknown={BACKUPS: "the vault did not answer"})
-    output = "\n".join(audit_report.render_text(run_audit(without_backups, "docfast")))
+    without_backups = replace(hardened(), unknown={BACKUPS: "the vault did not answer"})
+    output = "\n".join(audit_report.render_text(evaluate_snapshot(without_backups, "docfast")))
     assert "no findings" in output
-    assert "no-escrow" in output.partition("NOT CHECKED")[2]
+    assert "database-without-dump" in output.partition("NOT CHECKED")[2]
     assert "the vault did not answer" in output
 
 
 def test_summary_names_every_violated_rule_on_one_screen() -> None:
-    report = run_audit(snapshot(), "docfast")
+    report = evaluate_snapshot(snapshot(), "docfast")
     lines = list(audit_report.render_summary(report))
-    assert {rule.id for rule, _ in report.findings()} <= set(re.findall(r"[\w-]+", " ".join(lines)))
+    assert {finding.code for finding in report.findings} <= set(re.findall(r"[\w-]+", " ".join(lines)))
     assert sum(len(line) // 76 + 1 for line in lines) <= 23
 
 
 def test_text_shows_costs_and_runbooks() -> None:
-    report = run_audit(snapshot(), "docfast")
+    report = evaluate_snapshot(snapshot(), "docfast")
     output = "\n".join(audit_report.render_text(report))
-    assert {rule.runbook for rule, _ in report.findings()} <= set(re.findall(r"runbooks/[a-z/-]+\.md", output))
+    assert {finding.runbook for finding in report.findings} <= set(re.findall(r"runbooks/[a-z/-]+\.md", output))
     assert "impact: outage until fixed manually" in output
     (printed,) = re.findall(r"drkit runbook ([a-z-]+)$", output, re.MULTILINE)
-    assert printed in {rule.id for rule, _ in report.findings()}
+    assert printed in {finding.code for finding in report.findings}
 
 
-def test_json_has_level_findings_predictions_and_settings() -> None:
-    document = json.loads(json.dumps(run_audit(snapshot(), "docfast", overrides=TUNED).as_json(), allow_nan=False))
+def test_json_has_level_and_findings() -> None:
+    document = json.loads(json.dumps(to_document(evaluate_snapshot(snapshot(), "docfast")), allow_nan=False))
     assert document["level"]["number"] == 1
-    assert {"id", "severity", "title", "runbook", "subject", "message", "fix", "seconds", "data"} <= set(
-        document["findings"][0]
-    )
-    assert {"probe", "failure", "seconds", "error", "parts", "lasting", "share"} <= set(document["predictions"][0])
-    assert document["settings"]["loss"]["grace"]["value"] == 20
-    assert len(document["before"]) == len(document["predictions"])
+    first = document["findings"][0]
+    assert (first["code"], first["risk"], first["severity"]) == ("one-server", "high", "error")
+    assert {"title", "runbook", "subject", "message", "hint", "fix", "seconds", "data"} <= set(first)
 
 
 class Tags(HTMLParser):
@@ -174,9 +146,10 @@ class Tags(HTMLParser):
 
 
 def test_html_report_is_self_contained_and_escapes_cluster_data() -> None:
-    evil = config_map("<script>alert(1)</script>", password="hunter2hunter2")
+    evil = workload("Deployment", "docfast", "<script>alert(1)</script>", 1)
+    evil["spec"]["template"]["spec"]["containers"][0]["env"] = [{"name": "PASSWORD", "value": "hunter2"}]
     html = audit_report.render_html(
-        run_audit(snapshot(add_objects("configmaps", evil)), "<b>docfast</b>", overrides=TUNED), GUIDES
+        evaluate_snapshot(snapshot(add_objects("deployments.apps", evil)), "<b>docfast</b>")
     )
     tags = Tags()
     tags.feed(html)
@@ -190,32 +163,27 @@ def test_html_report_is_self_contained_and_escapes_cluster_data() -> None:
 
 
 def test_html_report_embeds_each_linked_runbook_once() -> None:
-    report = run_audit(snapshot(), "docfast")
-    html = audit_report.render_html(report, GUIDES)
-    runbooks = {rule.runbook for rule, _ in report.findings()}
-    assert runbooks <= GUIDES.keys()
+    report = evaluate_snapshot(snapshot(), "docfast")
+    html = audit_report.render_html(report)
+    runbooks = {finding.runbook for finding in report.findings}
+    assert runbooks <= {page.path for page in list_runbooks().situations}
     for path in runbooks:
         anchor = path.removeprefix("runbooks/").removesuffix(".md").replace("/", "-")
         assert f'<a href="#{anchor}">{path}</a>' in html
         assert html.count(f'id="{anchor}"') == 1
     assert "<code" in html
-    assert "id=" not in audit_report.render_html(run_audit(hardened(), "docfast"), GUIDES).partition("</style>")[2]
+    assert "id=" not in audit_report.render_html(evaluate_snapshot(hardened(), "docfast")).partition("</style>")[2]
 
 
-_MEASURE = """
-const wide = document.documentElement.scrollWidth - window.innerWidth;
-const bars = [...document.querySelectorAll(".bar")].map(bar => [...bar.children].reduce(
-  (sum, piece) => sum + piece.getBoundingClientRect().width, 0) - bar.getBoundingClientRect().width);
-return {wide, bars: bars.length, over: bars.filter(each => each > 1).length};
-"""
+_MEASURE = "return {wide: document.documentElement.scrollWidth - window.innerWidth};"
 
 
 @html_checks.browser_needed
 @pytest.mark.parametrize("width", [1280, 600])
 def test_html_report_fits_the_browser_window(tmp_path: Path, width: int) -> None:
-    html = audit_report.render_html(run_audit(snapshot(), "docfast", overrides=TUNED), GUIDES)
+    html = audit_report.render_html(evaluate_snapshot(snapshot(), "docfast"))
     layout = html_checks.evaluate_in_browser(html, _MEASURE, width, tmp_path)
-    assert (layout["wide"] <= 0, layout["bars"] > 10, layout["over"]) == (True, True, 0)
+    assert layout["wide"] <= 0
 
 
 def test_rules_are_listed_without_a_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,7 +193,7 @@ def test_rules_are_listed_without_a_configuration(tmp_path: Path, monkeypatch: p
     assert result.exit_code == 0
     listed = json.loads(result.stdout)["rules"]
     assert len(listed) == len(RULES) >= 30
-    assert set(listed[0]) == {"id", "severity", "title", "runbook"}
+    assert set(listed[0]) == {"id", "risk", "title", "runbook"}
     assert CliRunner().invoke(app, ["audit", "--rules"]).stdout.splitlines()[0].startswith("RULE")
 
 
@@ -293,12 +261,12 @@ def test_certificates_are_classified_by_path() -> None:
 
 def test_ingress_certificates_are_read_from_tls_secrets() -> None:
     ingress = {"metadata": {"namespace": "a"}, "spec": {"tls": [{"secretName": "web"}, {"hosts": ["b"]}]}}
-    assert k3s_servers.tls_secret_names([ingress]) == {("a", "web")}
+    assert IngressView.of(ingress).tls_secrets == {Ref("a", "web")}
     secret = {
         "metadata": {"namespace": "a", "name": "web"},
         "data": {"tls.crt": base64.b64encode(certificate()).decode()},
     }
-    (found,) = k3s_servers.parse_tls_secret(secret)
+    (found,) = k3s_servers.parse_tls_secret(SecretView.of(secret))
     assert (found.kind, found.location, found.expires) == ("ingress", "Secret a/web", NOW + timedelta(days=9))
     for invalid in ("", "é", "bm8gY2VydGlmaWNhdGU=", None):
-        assert list(k3s_servers.parse_tls_secret({**secret, "data": {"tls.crt": invalid}})) == []
+        assert list(k3s_servers.parse_tls_secret(SecretView.of({**secret, "data": {"tls.crt": invalid}}))) == []

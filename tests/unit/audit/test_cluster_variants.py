@@ -12,17 +12,10 @@ from pathlib import Path
 import pytest
 
 from drkit.audit import k3s_servers
-from drkit.audit.audit_snapshot import BackupState, CertificateInfo, EtcdUsage
-from drkit.audit.from_live_cluster import summarize_backups
-from drkit.audit.outage_model import unresponsive_target_time
-from drkit.audit.rules import check_rules
-from drkit.audit.settings import read_settings
-from drkit.audit.settings.timing_model import apply_overrides
-from drkit.cluster.nodes.inventory import ClusterMember
-from drkit.common.config.model import Config
+from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
+from drkit.audit.run_audit import evaluate_snapshot
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import ClusterConfig
-from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.point import Point
 from tests.support.audit.cluster_changes import (
     Project,
     add_objects,
@@ -40,7 +33,6 @@ from tests.support.audit.cluster_changes import (
     update_servers,
 )
 from tests.support.audit.reference_cluster import NOW, Objects, hardened, pods, service, snapshot, workload
-from tests.support.builders import NOON, point, source
 from tests.support.certificates import Authority
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.unit.audit.test_fixes import rule_findings
@@ -173,7 +165,7 @@ def test_probe_fix_patches_the_container_that_has_the_probe(rule: str) -> None:
 
 def test_unreachable_server_is_reported_while_others_are_audited(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    def read_server(machine: ClusterMember, cluster: ClusterConfig) -> k3s_servers._ServerInspection:
+    def read_server(machine: NodeView, cluster: ClusterConfig) -> k3s_servers._ServerInspection:
         if machine.name == "k3s-s1":
             return k3s_servers._ServerInspection(problem="k3s-s1: connection refused")
         certificate = CertificateInfo("k3s", f"{machine.name}: tls/client-admin.crt", NOW)
@@ -183,25 +175,6 @@ def test_unreachable_server_is_reported_while_others_are_audited(monkeypatch: py
     snapshot = k3s_servers.with_servers(hardened(), ClusterConfig())
     assert (len(snapshot.certificates), snapshot.unknown) == (2, {})
     assert snapshot.limitations == ("k3s-s1: connection refused",)
-
-
-def backup_facts(*points: Point, schedule: str | None = None) -> BackupState:
-    """Return the audit's view of the database backups at noon."""
-    vault = {"url": "vault", "passphrase": {"env": "X"}, "schedule": schedule}
-    config = Config.model_validate({"vaults": {"databases": vault}, "databases": [{"cnpg": "postgres/main-db"}]})
-    return summarize_backups(config, Catalog(points), NOON, None)
-
-
-def test_dropped_database_is_not_reported_as_stale_backup() -> None:
-    names = ("database/postgres/main-db/shop", "database/postgres/main-db/dropped")
-    backups = backup_facts(point(NOON, [source(names[0])]), point(NOON - timedelta(days=3), map(source, names)))
-    assert [backup.source for backup in backups.sources] == [names[0]]
-
-
-@pytest.mark.parametrize(("schedule", "hours"), [("0 3 * * *", 26.4), ("0 */6 * * *", 7), (None, 26)])
-def test_backup_age_limit_follows_the_schedule(schedule: str | None, hours: float) -> None:
-    (backup,) = backup_facts(point(NOON, [source("database/postgres/main-db/shop")]), schedule=schedule).sources
-    assert backup.limit == pytest.approx(hours * 3600)
 
 
 @pytest.mark.parametrize(("ports", "protocol"), [("10000-20000", "udp"), ("8000-9000", "tcp")])
@@ -277,17 +250,15 @@ def test_certificates_are_found_in_a_custom_data_directory(tmp_path: Path, monke
     assert "k3s-mgr: /srv/k3s/server/tls/admin.crt" in [certificate.location for certificate in found]
 
 
-@pytest.mark.parametrize("overrides", ["", "node.grace=20s"])
-def test_health_check_without_retries_takes_one_check(overrides: str) -> None:
+def test_health_check_without_retries_takes_one_check() -> None:
     cluster = hardened(change_project=health_check(interval=5, timeout=2, retries=0))
-    duration = unresponsive_target_time(apply_overrides(read_settings(cluster), overrides).checks[0])
-    assert (duration.low, duration.high) == (2, 7)
+    assert cluster.balancer_checks[0].seconds_to_fail == 7
 
 
 def test_fixes_name_the_configured_port_and_directory() -> None:
     custom = server_args(["--https-listen-port", "7443", "--data-dir", "/srv/k3s"])
     cluster = replace(snapshot(custom), etcd=(EtcdUsage("k3s-mgr", 2**30, 1, 2**32),))
-    fixes = str([finding.fix for result in check_rules(cluster, read_settings(cluster)) for finding in result.findings])
+    fixes = str([finding.fix for finding in evaluate_snapshot(cluster, "docfast").findings])
     for text in ("https://10.0.0.2:7443", "/srv/k3s/server/token", "/srv/k3s/server/tls/etcd/client.key"):
         assert text in fixes
     assert "6443" not in fixes

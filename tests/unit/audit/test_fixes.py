@@ -11,13 +11,13 @@ import yaml
 
 from drkit.audit import audit_report
 from drkit.audit.audit_report import format_fix
-from drkit.audit.audit_snapshot import AuditSnapshot
-from drkit.audit.evaluate import run_audit
-from drkit.audit.rules import RULES, check_rules
-from drkit.audit.rules.rule import Finding, Fix, object_patch
-from drkit.audit.settings import read_settings
+from drkit.audit.rules import RULES
+from drkit.audit.rules.rule import AuditFinding, spec_fix
+from drkit.audit.run_audit import evaluate_snapshot
+from drkit.cluster.views.pod_view import BudgetView
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
+from drkit.common.values import to_document
 from tests.support.audit.cluster_changes import (
     Case,
     balancer_targets,
@@ -30,7 +30,7 @@ from tests.support.audit.cluster_changes import (
     update_servers,
 )
 from tests.support.audit.fix_simulator import apply_fixes
-from tests.support.audit.reference_cluster import Objects, hardened
+from tests.support.audit.reference_cluster import Objects, SampleCluster, hardened
 from tests.support.audit.rule_violations import CASES
 
 _NEEDS_MACHINE: Final = "needs another machine; the finding contains its configuration"
@@ -60,11 +60,6 @@ NO_PATCH: Final = {
     "ingress-certificate-expiring": _NEEDS_DIAGNOSIS,
     "patches-drifted": "the patch is declared already: drkit harden applies it",
     "patches-refused": "only the author of the patch knows its intent",
-    "no-backup": _NEEDS_RERUN,
-    "backup-old": _NEEDS_RERUN,
-    "backup-incomplete": _NEEDS_RERUN,
-    "backup-unverified": _NEEDS_RERUN,
-    "backup-never-restored": _NEEDS_RERUN,
 }
 """Rules whose fix is not a patch. Every entry needs a reason."""
 INSTRUCTIONS_ONLY: Final = {
@@ -79,12 +74,12 @@ INSTRUCTIONS_ONLY: Final = {
 """The subset of ``NO_PATCH`` that has no command either."""
 
 
-def broken_cluster(case: Case) -> AuditSnapshot:
+def broken_cluster(case: Case) -> SampleCluster:
     return case.change_snapshot(hardened(case.objects, case.project))
 
 
-def rule_findings(cluster: AuditSnapshot, rule: str) -> tuple[Finding, ...]:
-    return next(result.findings for result in check_rules(cluster, read_settings(cluster)) if result.rule.id == rule)
+def rule_findings(cluster: SampleCluster, rule: str) -> tuple[AuditFinding, ...]:
+    return tuple(finding for finding in evaluate_snapshot(cluster, "docfast").findings if finding.code == rule)
 
 
 def is_fixable(case: Case) -> bool:
@@ -167,7 +162,7 @@ def test_fix_creates_a_firewall_if_there_is_none() -> None:
 
 
 def test_patch_is_shown_as_a_kubectl_command() -> None:
-    fix = Fix("…", object_patch("v1", "ConfigMap", "a", "it's", data={"x": "$HOME `id`"}), "apply")
+    fix = spec_fix(BudgetView(namespace="a", name="it's"), "…", {"x": "$HOME `id`"})
     (line,) = format_fix(fix)
     words = shlex.split(line.removeprefix("$ "))
     assert (words[:2], words[3:6]) == (["printf", "%s"], ["|", "kubectl", "apply"])
@@ -175,12 +170,14 @@ def test_patch_is_shown_as_a_kubectl_command() -> None:
 
 
 def test_every_report_format_includes_fix_commands() -> None:
-    report = run_audit(hardened(change_project=balancer_targets(3)), "docfast")
+    report = evaluate_snapshot(hardened(change_project=balancer_targets(3)), "docfast")
     line = "hcloud load-balancer add-target --server k3s-w2 --use-private-ip k3s-lb"
     assert f"           $ {line}" in list(audit_report.render_text(report))
-    assert line in audit_report.render_html(report, {})
+    assert line in audit_report.render_html(report)
     assert [line] == list(
-        rule_findings(hardened(change_project=balancer_targets(3)), "balancer-targets")[0].as_json()["fix"]["commands"]
+        to_document(rule_findings(hardened(change_project=balancer_targets(3)), "balancer-targets")[0])["fix"][
+            "commands"
+        ]
     )
 
 

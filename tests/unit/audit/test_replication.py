@@ -1,4 +1,4 @@
-"""The audit knows how CloudNativePG's synchronous replication and primary Lease lengthen a failover."""
+"""The audit knows how CloudNativePG's synchronous replication lengthens a failover."""
 
 from __future__ import annotations
 
@@ -6,18 +6,13 @@ from typing import Any
 
 import pytest
 
-from drkit.audit.audit_snapshot import AuditSnapshot
-from drkit.audit.outage_model import DRAINED, NODE_DOWN, FailureCase, OutagePrediction
-from drkit.audit.predict import predict_outage
-from drkit.audit.settings import read_settings
-from tests.support.audit.reference_cluster import Objects, instance, snapshot
+from tests.support.audit.reference_cluster import Objects, SampleCluster, instance, snapshot
 from tests.unit.audit.test_fixes import rule_findings
-from tests.unit.audit.test_outage_prediction import WRITE, bounds
 
-REPLICA_NODE, PRIMARY_NODE = "k3s-w1", "k3s-w2"
+REPLICA_NODE = "k3s-w1"
 
 
-def cluster(spec: dict[str, Any], third: str = "", version: str = "1.25.1") -> AuditSnapshot:
+def cluster(spec: dict[str, Any], third: str = "", version: str = "1.25.1") -> SampleCluster:
     """Return the reference cluster with other replication settings, and a third instance on the node ``third``."""
 
     def change(by_kind: Objects) -> None:
@@ -34,20 +29,6 @@ def cluster(spec: dict[str, Any], third: str = "", version: str = "1.25.1") -> A
 def synchronous(**extra: Any) -> dict[str, Any]:
     """Return the part of a Cluster's spec that makes commits wait for a replica."""
     return {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred", **extra}}}
-
-
-def writes(state: AuditSnapshot, node: str, kind: str = NODE_DOWN) -> OutagePrediction:
-    """Predict how long writes fail without a node."""
-    return predict_outage(read_settings(state), WRITE, FailureCase(kind, node=node, duration=600))
-
-
-def test_prediction_covers_what_the_real_operator_did() -> None:
-    """With operator 1.25.1 the replica was promoted after 18 to 24 s, and commits waited until 59 to 64 s."""
-    low, high = bounds(writes(cluster(synchronous()), PRIMARY_NODE))
-    assert 24 < low <= 59
-    assert 64 <= high <= 70
-    low, high = bounds(replica := writes(cluster(synchronous()), REPLICA_NODE))
-    assert (low, high, replica.parts[0][0]) == (40, 64, "synchronous replication")
 
 
 @pytest.mark.parametrize(
@@ -69,11 +50,8 @@ def test_prediction_covers_what_the_real_operator_did() -> None:
     ],
 )
 def test_writes_wait_if_too_few_standbys_survive(spec: dict[str, Any], third: str, expected: str) -> None:
-    """Rules and prediction count the standbys that survive a node, not the instances."""
+    """The rules count the standbys that survive a node, not the instances."""
     state = cluster(spec, third)
-    prediction = writes(state, REPLICA_NODE)
-    assert (prediction.seconds > 0, prediction.lasting) == (bool(expected), expected == "block")
-    assert writes(state, REPLICA_NODE, DRAINED).lasting == (expected == "block")
     assert "".join(rule for rule in ("stall", "block") if rule_findings(state, f"postgres-writes-{rule}")) == expected
 
 
@@ -82,17 +60,9 @@ def test_each_choice_has_its_window_and_its_price() -> None:
     (finding,) = rule_findings(cluster(synchronous()), "postgres-writes-stall")
     assert "40 to 64 s" in finding.message
     _, grace, instances, asynchronous = finding.fix.advice.split("; ")
-    assert all(text in grace for text in ("20 s", "replica's 10 to 34 s", "price: "))
-    assert all(text in instances for text in ("3 instances", "replica's 0 s", "price: "))
-    assert all(text in asynchronous for text in ("asynchronous", "replica's 0 s", "loses"))
-
-
-@pytest.mark.parametrize(("spec", "seconds"), [({}, 15), ({"primaryLease": {"leaseDurationSeconds": 40}}, 40)])
-def test_primary_lease_adds_its_duration_to_a_failover(spec: dict[str, Any], seconds: int) -> None:
-    """Since 1.30 a replica starts to time the dead primary's Lease only when the operator has chosen it."""
-    low, high = bounds(writes(cluster({}, version="1.29.1"), PRIMARY_NODE))
-    leased = bounds(writes(cluster(spec, version="1.30.0"), PRIMARY_NODE))
-    assert leased == pytest.approx((low + seconds, high + seconds + 2))
+    assert all(text in grace for text in ("20 s", "commits wait 10 to 34 s", "price: "))
+    assert all(text in instances for text in ("3 instances", "no wait", "price: "))
+    assert all(text in asynchronous for text in ("asynchronous", "no wait", "loses"))
 
 
 @pytest.mark.parametrize(("version", "count"), [("1.24.4", 1), ("1.25.0", 0), ("1.30.9", 0), ("1.31.0", 1)])

@@ -13,22 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
+from drkit.cluster.views.network_views import IngressView
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config, config_schema
 from drkit.common.errors import UsageError
+from drkit.common.findings import Finding
+from drkit.common.values import Ref
 from drkit.setup.config_file import make_passphrase, render_config, write_config
-from drkit.setup.discover import (
-    DiscoveredCluster,
-    DiscoveredNode,
-    DiscoveredPostgres,
-    DiscoveredProject,
-    FailedLookup,
-    ProbedUrl,
-    SshLogin,
-    ingress_urls,
-    match_project,
-)
+from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin, ingress_urls, match_project
 from tests.support import ROOT
+from tests.support.cluster_views import make_node
 
 TRICKY_TEXT = st.one_of(
     st.text(max_size=30),
@@ -54,13 +48,6 @@ TRICKY_TEXT = st.one_of(
         ]
     ),
 )
-MACHINES = st.lists(
-    st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT),
-    max_size=3,
-)
-POSTGRES = st.lists(
-    st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)), max_size=2
-)
 FOUND = st.builds(
     DiscoveredCluster,
     name=TRICKY_TEXT,
@@ -71,15 +58,10 @@ FOUND = st.builds(
         SshLogin, user=TRICKY_TEXT, key=st.just(Path("/a key")), port=st.one_of(st.none(), st.integers(1, 65535))
     ),
     machines=st.lists(
-        st.builds(
-            DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT
-        ),
+        st.builds(make_node, TRICKY_TEXT, st.sampled_from([(), ("control-plane",)]), st.tuples(TRICKY_TEXT)),
         max_size=3,
     ).map(tuple),
-    postgres=st.lists(
-        st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)),
-        max_size=2,
-    ).map(tuple),
+    postgres=st.dictionaries(TRICKY_TEXT.map(Ref.parse), st.lists(TRICKY_TEXT, max_size=2), max_size=2),
     health_urls=st.lists(
         st.builds(ProbedUrl, url=TRICKY_TEXT, healthy=st.booleans(), message=TRICKY_TEXT), max_size=2
     ).map(tuple),
@@ -97,19 +79,22 @@ FOUND = st.builds(
         ),
     ),
     vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
-    missing=st.lists(
-        st.builds(FailedLookup, subject=TRICKY_TEXT, reason=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2
-    ).map(tuple),
+    missing=st.lists(st.builds(Finding, subject=TRICKY_TEXT, message=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2).map(
+        tuple
+    ),
 )
 REFERENCE = DiscoveredCluster(
-    "docfast",
-    Path("/etc/drkit/kubeconfig"),
-    SshLogin(key=Path("/etc/drkit/ssh-key")),
-    (DiscoveredNode("k3s-mgr", "192.0.2.10", is_server=True), DiscoveredNode("k3s-w1", "192.0.2.11", is_server=False)),
-    (DiscoveredPostgres("postgres/main-db", ("docfast",)),),
-    (ProbedUrl("https://docfast.example/", healthy=True, message="HTTP 200"),),
-    DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
-    "ssh://u1-sub1@box.example:23/./k3s",
+    name="docfast",
+    kubeconfig=Path("/etc/drkit/kubeconfig"),
+    login=SshLogin(key=Path("/etc/drkit/ssh-key")),
+    machines=(
+        make_node("k3s-mgr", ["control-plane"], ["192.0.2.10"]),
+        make_node("k3s-w1", [], ["192.0.2.11"]),
+    ),
+    postgres={Ref("postgres", "main-db"): ("docfast",)},
+    health_urls=(ProbedUrl("https://docfast.example/", healthy=True, message="HTTP 200"),),
+    project=DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
+    vault="ssh://u1-sub1@box.example:23/./k3s",
 )
 
 
@@ -153,7 +138,7 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
     assert config.drills.token.env == "HCLOUD_TOKEN"
 
 
-@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster(name="k3s")], ids=["reference", "nothing"])
 def test_every_key_has_a_comment(discovered: DiscoveredCluster) -> None:
     for above, line in pairwise(render_config(discovered).splitlines()):
         if line.partition("#")[0].strip() and "  # " not in line:
@@ -168,8 +153,8 @@ def _indent(line: str) -> int:
     "discovered",
     [
         REFERENCE,
-        DiscoveredCluster("k3s", missing=(FailedLookup("nodes", "a long reason " * 9, "a hint"),)),
-        DiscoveredCluster("shop", database="shop", vault="/srv/backups"),
+        DiscoveredCluster(name="k3s", missing=(Finding(subject="nodes", message="a long reason " * 9, hint="a hint"),)),
+        DiscoveredCluster(name="shop", database="shop", vault="/srv/backups"),
     ],
     ids=["reference", "nothing", "database"],
 )
@@ -177,7 +162,7 @@ def test_file_fits_80_columns(discovered: DiscoveredCluster) -> None:
     assert [line for line in render_config(discovered).splitlines() if len(line) > 80] == []
 
 
-@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster(name="k3s")], ids=["reference", "nothing"])
 def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_path: Path) -> None:
     lines = render_config(discovered).splitlines()
     block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
@@ -201,14 +186,14 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
 
 def test_example_target_can_be_uncommented(tmp_path: Path) -> None:
     file = tmp_path / "drkit.yaml"
-    file.write_text(re.sub(r"(?m)^# (?=  )", "", render_config(DiscoveredCluster("k3s"))))
+    file.write_text(re.sub(r"(?m)^# (?=  )", "", render_config(DiscoveredCluster(name="k3s"))))
     assert load_config(file).targets["new-cluster"].provider == "ssh"
 
 
 def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     jsonschema.Draft202012Validator.check_schema(config_schema())
     validator, yaml = jsonschema.Draft202012Validator(config_schema()), YAML(typ="safe")
-    single = render_config(DiscoveredCluster("shop", database="shop"))
+    single = render_config(DiscoveredCluster(name="shop", database="shop"))
     short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
     shipped = [path.read_text() for path in (ROOT / "cronjobs").rglob("*drkit.yaml")]
     for text in (render_config(REFERENCE), single + short_forms, *shipped):
@@ -240,8 +225,8 @@ def test_passphrase_is_private_and_never_regenerated(tmp_path: Path) -> None:
 
 def test_project_resources_are_selected_through_the_cluster_servers() -> None:
     machines = [
-        DiscoveredNode("k3s-mgr", "192.0.2.10", is_server=True),
-        DiscoveredNode("other-name", "192.0.2.11", is_server=False),
+        make_node("k3s-mgr", ["control-plane"], ["192.0.2.10"]),
+        make_node("other-name", [], ["192.0.2.11"]),
     ]
     ours = {"server_type": {"name": "cax11"}, "image": {"name": "debian-12"}, "private_net": [{"network": 5}]}
     project = {
@@ -265,7 +250,7 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
 def test_health_urls_are_derived_from_valid_ingress_hosts() -> None:
     rules = [{"host": "a.example"}, {"host": "*.example"}, {"host": "b.example"}, {"host": "x/../y"}, {}, "nonsense"]
     ingress = {"spec": {"tls": [{"hosts": ["a.example"]}], "rules": rules}}
-    assert ingress_urls([ingress]) == ("http://b.example/", "https://a.example/")
+    assert ingress_urls([IngressView.of(ingress)]) == ("http://b.example/", "https://a.example/")
 
 
 def test_schema_describes_every_key() -> None:

@@ -90,7 +90,7 @@ def test_audit_reports_drift_until_patches_are_applied(
         result = CliRunner().invoke(app, ["audit", "--config", str(file), "--json", "--fail-on", "never"])
         found = json.loads(result.stdout)["findings"]
         return [
-            f"{finding['subject']}: {finding['message']}" for finding in found if finding["id"] == "patches-drifted"
+            f"{finding['subject']}: {finding['message']}" for finding in found if finding["code"] == "patches-drifted"
         ]
 
     assert lost() == ["Deployment kube-system/coredns: differs from the declared patch: spec.replicas"]

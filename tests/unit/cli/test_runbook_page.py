@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zipfile
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from pathlib import Path
 
 import pytest
@@ -163,7 +163,7 @@ def test_pages_are_found_by_situation_and_by_rule() -> None:
 
 def test_html_page_is_self_contained_and_keeps_commands_verbatim(page: RunbookPage, config: Config) -> None:
     filled = fill_page(page, collect_user_names(config, [NEWEST]), ["<b>a note</b>"])
-    parsed = self_contained(render_printable_page(filled, "foot"))
+    parsed = self_contained(render_printable_page(filled, date(2026, 3, 1)))
     text = "".join(parsed.texts)
     assert {"pre", "code", "h2"} <= parsed.tags
     assert "b" not in parsed.tags
@@ -210,4 +210,4 @@ def test_the_pages_are_in_the_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with zipfile.ZipFile(tmp_path / build_wheel(str(tmp_path))) as wheel:
         inside = set(wheel.namelist())
     assert {f"drkit/runbooks/{situation}.md" for situation in PAGES} <= inside
-    assert "drkit/audit/runbook_page.css" in inside
+    assert "drkit/templates/runbook.css" in inside

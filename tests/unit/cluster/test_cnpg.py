@@ -9,15 +9,16 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instance, ready_instances
+from drkit.cluster.cnpg import PostgresInstance, choose_instance, ready_instances
 from drkit.cluster.sql.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 from drkit.common.errors import SourceFailed
+from drkit.common.values import Ref
 from drkit.sources.kinds import find_kind
 from drkit.sources.volumes.volume_claims import find_uncovered_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 
-MAIN = PostgresCluster("postgres", "main-db")
+MAIN = Ref("postgres", "main-db")
 
 
 def pod(name: str, *, ready: bool = True, deleted: bool = False, namespace: str = "postgres") -> dict[str, Any]:

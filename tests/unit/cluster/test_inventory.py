@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from drkit.cluster.nodes.inventory import ClusterMember, merge_members
+from drkit.cluster.nodes.inventory import merge_members
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import Server
 
 
-def node(name: str, *, server: bool = False, **addresses: str) -> dict[str, Any]:
+def node(name: str, *, server: bool = False, **addresses: str) -> NodeView:
     listed = [{"type": kind, "address": address} for kind, address in addresses.items()]
     labels = {"node-role.kubernetes.io/control-plane": "true"} if server else {}
-    return {"metadata": {"name": name, "labels": labels}, "status": {"addresses": listed}}
+    return NodeView.of({"metadata": {"name": name, "labels": labels}, "status": {"addresses": listed}})
 
 
 LISTED = [
@@ -21,11 +20,15 @@ LISTED = [
 ]
 
 
+def _merged(configured: list[Server], listed: list[NodeView]) -> tuple[tuple[str, str, bool], ...]:
+    return tuple((member.name, member.address, member.is_server) for member in merge_members(configured, listed))
+
+
 def test_servers_are_found_by_role_and_public_addresses_preferred() -> None:
-    assert merge_members([], LISTED) == (
-        ClusterMember("mgr", "10.0.0.2", is_server=True),
-        ClusterMember("w1", "192.0.2.3", is_server=False),
-        ClusterMember("w2", "10.0.0.4", is_server=False),
+    assert _merged([], LISTED) == (
+        ("mgr", "10.0.0.2", True),
+        ("w1", "192.0.2.3", False),
+        ("w2", "10.0.0.4", False),
     )
 
 
@@ -52,8 +55,8 @@ def test_servers_missing_from_the_configuration_are_found() -> None:
 
 
 def test_configured_servers_are_used_without_the_api() -> None:
-    assert merge_members([Server(name="mgr")], []) == (ClusterMember("mgr", "mgr", is_server=True),)
+    assert _merged([Server(name="mgr")], []) == (("mgr", "mgr", True),)
 
 
 def test_node_without_addresses_is_reached_by_name() -> None:
-    assert merge_members([], [node("w9")]) == (ClusterMember("w9", "w9", is_server=False),)
+    assert _merged([], [node("w9")]) == (("w9", "w9", False),)

@@ -14,7 +14,7 @@ import yaml
 from pydantic import TypeAdapter
 
 from drkit.audit.audit_snapshot import PATCHES
-from drkit.audit.from_live_cluster import with_patches
+from drkit.audit.collect_snapshot import with_patches
 from drkit.cluster.declared_patches import (
     APPLIED,
     CONFLICT,
@@ -33,6 +33,7 @@ from drkit.cluster.kube.client import HttpApi, connect
 from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
+from drkit.common.values import to_document
 from drkit.sources.objects.restore.object_steps import reapply_patches
 from tests.support import ROOT
 from tests.support.audit.reference_cluster import hardened
@@ -137,7 +138,7 @@ def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> Non
         UNCHANGED,
         UNCHANGED,
     ]
-    json.dumps(applied.as_json())
+    json.dumps(to_document(applied))
 
 
 def test_patches_applied_by_another_process_need_no_change(api_server: MemoryApi, api: HttpApi) -> None:

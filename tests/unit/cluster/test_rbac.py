@@ -8,8 +8,8 @@ from drkit.cluster import lease
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.client import connect
-from drkit.drill import cluster_health
-from drkit.drill.cluster_watcher import WATCHED_KINDS, WatchedKind
+from drkit.drill.cluster_watcher import WATCHED_KINDS
+from drkit.drill.snapshot import SNAPSHOT_VIEWS
 from tests.support.kube.api_permissions import covers, required_permission
 from tests.support.kube.api_server import memory_api
 
@@ -32,14 +32,14 @@ DISRUPTIVE = (
 )
 
 
-@pytest.mark.parametrize("path", cluster_health.LIST_PATHS.values(), ids=cluster_health.LIST_PATHS.keys())
+@pytest.mark.parametrize("path", [view.resource.path for view in SNAPSHOT_VIEWS])
 def test_drill_role_can_list_every_snapshot_kind(path: str) -> None:
     assert covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), required_permission("GET", path))
 
 
-@pytest.mark.parametrize("kind", WATCHED_KINDS, ids=[kind.name for kind in WATCHED_KINDS])
-def test_drill_role_can_watch_every_recorded_kind(kind: WatchedKind) -> None:
-    path = kind.path
+@pytest.mark.parametrize("kind", WATCHED_KINDS)
+def test_drill_role_can_watch_every_recorded_kind(kind: str) -> None:
+    path = WATCHED_KINDS[kind].resource.path
     assert covers(access_review.load_permissions(access_review.DRILLS_RBAC_FILE), required_permission("GET", path))
     assert covers(
         access_review.load_permissions(access_review.DRILLS_RBAC_FILE),

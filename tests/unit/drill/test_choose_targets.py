@@ -10,16 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import PreflightFailed
+from drkit.common.values import from_document, to_document
 from drkit.drill.choose_targets import resolve_scenario
-from drkit.drill.resolved_scenario import Injection, drill_from_json
+from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.drill.scenario_model import Scenario
-from drkit.drill.snapshot import ClusterSnapshot, NodeInfo, PodInfo, PostgresInfo
+from drkit.drill.snapshot import ClusterSnapshot
+from tests.support.cluster_views import make_node, make_pod, make_postgres
 from tests.support.drill.sample_clusters import reference, three_servers
 
 SHIPPED = {entry.name: scenario for entry, scenario in load_scenarios(find_scenarios(None))}
 MULTI_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}
-WORKER = NodeInfo("w1", (), ("10.0.0.9",), pod_ranges=("10.42.9.0/24",))
+WORKER = make_node("w1", (), ("10.0.0.9",), pod_cidrs=("10.42.9.0/24",))
 TWO_PAGES = ("page/docfast.example", "page/staging.docfast.example")
 
 
@@ -53,13 +55,11 @@ def _preflight_error(snapshot: ClusterSnapshot, scenario: Scenario) -> Preflight
         ("etcd-member-killed", [("kill-process", "k3s-mgr")]),
         ("k3s-restarted", [("restart-service", "k3s-mgr")]),
         ("k3s-upgraded", [("upgrade-k3s", name) for name in ("k3s-mgr", "k3s-w1", "k3s-w2")]),
-        ("memory-pressure", [("press-memory", "k3s-w2")]),
         ("node-isolated", [("isolate", "k3s-w1")]),
         ("node-isolated-from-api", [("isolate-from-api", "k3s-w2")]),
         ("pgbouncer-killed", [("delete-pod", "postgres/pooler-k3s-w1")]),
         ("primary-pod-killed", [("delete-pod", "postgres/main-db-1")]),
         ("rolling-drain", [("drain", "k3s-w2"), ("drain", "k3s-w1")]),
-        ("slow-network", [("slow-network", "k3s-w2")]),
         ("two-failovers-in-a-row", [("delete-pod", f"postgres/main-db-{number}") for number in (1, 2)]),
         ("worker-down", [("power-off", "k3s-w2")]),
         ("worker-with-primary-down", [("power-off", "k3s-w1")]),
@@ -70,7 +70,7 @@ def test_shipped_scenario_selects_expected_targets_on_reference_cluster(name: st
     assert [(injection.fault, injection.target) for injection in drill.injections] == hits
     assert (drill.scenario, drill.title) == (name, SHIPPED[name].title)
     assert all(probe.options for probe in drill.probes)
-    assert drill_from_json(drill.as_json()) == drill
+    assert from_document(Drill, to_document(drill)) == drill
 
 
 def test_every_shipped_scenario_fits_some_cluster() -> None:
@@ -178,7 +178,7 @@ def test_probe_names_are_unique() -> None:
 
 
 def test_each_runs_sequentially_and_all_runs_at_once() -> None:
-    drain = {"fault": "drain", "on": {"node": "worker", "which": "each"}, "after": 5, "lasts": 60}
+    drain = {"fault": "drain", "on": {"node": "worker", "which": "each"}, "after": 5, "duration": 60}
     delete = {"fault": "delete-pod", "on": {"pod": "coredns", "which": "all"}, "after": 7}
     assert _injections(reference(), drain, delete) == [
         ("drain", "k3s-w2", 5.0),
@@ -194,14 +194,12 @@ def test_injection_options_include_peers_and_api_servers() -> None:
         {"fault": "isolate", "on": worker},
         {"fault": "isolate-from-api", "on": worker},
         {"fault": "block-client", "on": worker},
-        {"fault": "slow-network", "on": worker, "options": {"delay": "100ms"}},
     )
-    isolated, partitioned, blocked, slow = resolve_scenario("mine", _scenario(*faults), reference()).injections
+    isolated, partitioned, blocked = resolve_scenario("mine", _scenario(*faults), reference()).injections
     peers = ["10.0.0.2", "10.42.0.0/24", "10.0.0.3", "10.42.1.0/24"]
-    assert isolated == Injection("isolate", "k3s-w2", 0.0, 60.0, {"peers": peers})
+    assert isolated == Injection(fault="isolate", target="k3s-w2", after=0.0, duration=60.0, options={"peers": peers})
     assert partitioned.options == {"servers": ["10.0.0.2:6443"]}
     assert blocked.options == {"each_server": [["10.0.0.2:6443"]]}
-    assert slow.options == {"delay": 0.1, "jitter": 0.0, "loss_percent": 0.0, "to": "peers", "peers": peers}
 
 
 @pytest.mark.parametrize(
@@ -218,7 +216,7 @@ def test_unmatched_selector_is_refused_with_alternatives(selector: dict[str, Any
 
 def test_unready_or_cordoned_node_is_skipped() -> None:
     mgr, first, second = reference().nodes
-    snapshot = replace(reference(), nodes=(mgr, replace(first, schedulable=False), replace(second, ready=False)))
+    snapshot = replace(reference(), nodes=(mgr, first.replace(cordoned=True), second.replace(conditions=())))
     message = _preflight_error(snapshot, _scenario({"fault": "drain", "on": {"node": "worker"}})).message
     assert "k3s-w2 is not ready, k3s-w1 is already cordoned" in message
     assert _injections(snapshot, {"fault": "power-off", "on": {"node": "worker"}}) == [("power-off", "k3s-w1", 0.0)]
@@ -235,7 +233,7 @@ def test_only_load_balancer_targets_can_be_detached(targets: tuple[str, ...] | N
 def test_isolation_blocks_every_api_address() -> None:
     """An agent that joined through the public address would otherwise keep using it."""
     snapshot = reference()
-    server = replace(snapshot.nodes[0], addresses=("10.0.0.2", "198.51.100.7"))
+    server = snapshot.nodes[0].replace(addresses=make_node("", ips=("10.0.0.2", "198.51.100.7")).addresses)
     scenario = _scenario({"fault": "isolate-from-api", "on": {"node": "worker"}})
     (partitioned,) = resolve_scenario(
         "mine", scenario, replace(snapshot, nodes=(server, *snapshot.nodes[1:]))
@@ -255,15 +253,19 @@ def test_worker_scenario_is_refused_if_primary_runs_on_server() -> None:
 
 
 def test_cluster_without_primary_is_refused() -> None:
-    snapshot = replace(reference(), postgres=(PostgresInfo("postgres", "main-db", "", ("main-db-1", "main-db-2")),))
+    snapshot = replace(reference(), postgres=(make_postgres("postgres", "main-db", ""),))
     scenario = _scenario({"fault": "delete-pod", "on": {"pod": "primary"}})
     assert "postgres/main-db has no primary now" in _preflight_error(snapshot, scenario).message
 
 
 def test_scenario_must_name_one_of_several_postgres_clusters() -> None:
-    other = PostgresInfo("shop", "orders", "orders-1", ("orders-1",))
+    other = make_postgres("shop", "orders", "orders-1")
     base = reference()
-    snapshot = replace(base, postgres=(*base.postgres, other), pods=(*base.pods, PodInfo("shop", "orders-1", "k3s-w2")))
+    snapshot = replace(
+        base,
+        postgres=(*base.postgres, other),
+        pods=(*base.pods, make_pod("shop", "orders-1", "k3s-w2", labels={"cnpg.io/cluster": "orders"})),
+    )
     scenario = _scenario({"fault": "delete-pod", "on": {"pod": "primary"}})
     assert "there are postgres/main-db, shop/orders" in _preflight_error(snapshot, scenario).message
     chosen = {"fault": "delete-pod", "on": {"pod": "primary", "cluster": "shop/orders"}}
@@ -272,9 +274,9 @@ def test_scenario_must_name_one_of_several_postgres_clusters() -> None:
 
 def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
     pods = tuple(
-        PodInfo("docfast", f"app-{number}", ready=number > 1, labels={"app": "docfast"}) for number in (1, 2, 3)
+        make_pod("docfast", f"app-{number}", ready=number > 1, labels={"app": "docfast"}) for number in (1, 2, 3)
     )
-    snapshot = replace(reference(), pods=(PodInfo("other", "app-0", labels={"app": "docfast"}), *pods))
+    snapshot = replace(reference(), pods=(make_pod("other", "app-0", labels={"app": "docfast"}), *pods))
     selector = {"pod": "any", "labels": {"app": "docfast"}, "namespace": "docfast"}
     assert _injections(snapshot, {"fault": "delete-pod", "on": selector}) == [("delete-pod", "docfast/app-2", 0.0)]
     message = _preflight_error(
@@ -292,8 +294,12 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
         ({"kind": "sql-write", "through": "pooler"}, {"poolers": ()}, "has no pooler"),
         ({"kind": "sql-write", "through": "service"}, {"services": ()}, "no service postgres/main-db-rw"),
         ({"kind": "dns"}, {"services": ()}, "no DNS service"),
-        ({"kind": "kube-api"}, {"servers": ()}, "no server to probe (kubeconfig)"),
-        ({"kind": "kube-api", "at": "unaffected"}, {"api": ()}, "no server to probe (unaffected)"),
+        (
+            {"kind": "kube-api"},
+            {"kubeconfig_server": "", "nodes": reference().nodes[1:]},
+            "no server to probe (kubeconfig)",
+        ),
+        ({"kind": "kube-api", "at": "unaffected"}, {"nodes": reference().nodes[1:]}, "no server to probe (unaffected)"),
     ],
 )
 def test_unresolvable_probe_is_refused(probe: dict[str, Any], without: dict[str, Any], message: str) -> None:

@@ -14,21 +14,15 @@ from drkit.cluster.kube import access_review
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.views.postgres_views import HEALTHY_PHASE
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import KubeRefused, ProviderFailed
-from drkit.drill import cluster_health
-from drkit.drill.cluster_health import (
-    HEALTH_KINDS,
-    HEALTHY_PHASE,
-    NODE,
-    HealthBaseline,
-    HealthProblem,
-    find_problems,
-    new_problems,
-)
-from drkit.drill.snapshot import take_snapshot
+from drkit.common.findings import Finding
+from drkit.drill.cluster_health import HEALTH_VIEWS, HealthBaseline, find_problems, health_problem, new_problems
+from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
+from tests.support.cluster_views import snapshot_of
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -86,7 +80,7 @@ def daemon_set(ready: int, desired: int) -> Object:
     ],
 )
 def test_healthy_object_is_not_reported(kind: str, obj: Object) -> None:
-    assert find_problems({kind: [obj]}, NOW) == ()
+    assert find_problems(snapshot_of({kind: [obj]}), NOW) == ()
 
 
 @pytest.mark.parametrize(
@@ -129,33 +123,34 @@ def test_healthy_object_is_not_reported(kind: str, obj: Object) -> None:
             pod(deletionTimestamp="2026-03-01T11:59:00Z"),
             "pod a/web-1 should have terminated at 2026-03-01T11:59:00Z",
         ),
-        ("Pod", pod(deletionTimestamp="never"), "pod a/web-1 should have terminated at never"),
+        ("Pod", pod(deletionTimestamp="never"), "pod a/web-1 should have terminated at an unknown time"),
     ],
 )
 def test_unhealthy_object_is_reported(kind: str, obj: Object, message: str) -> None:
-    assert [str(problem) for problem in find_problems({kind: [obj]}, NOW)] == [message]
+    assert [problem.message for problem in find_problems(snapshot_of({kind: [obj]}), NOW)] == [message]
 
 
 def test_missing_objects_are_reported_except_pods() -> None:
     before = {"Node": [node("w1"), node("w2")], "Deployment": [workload()], "Pod": [pod()]}
-    reported = find_problems({"Node": [node("w2")]}, NOW, expected=before)
-    assert [str(problem) for problem in reported] == ["Deployment a/web no longer exists", "node w1 no longer exists"]
+    reported = find_problems(snapshot_of({"Node": [node("w2")]}), NOW, expected=snapshot_of(before))
+    assert [problem.message for problem in reported] == [
+        "Deployment a/web no longer exists",
+        "node w1 no longer exists",
+    ]
 
 
 def test_unhealthy_load_balancer_target_is_reported() -> None:
     targets = [TargetHealth("w1", 443, TARGET_HEALTHY), TargetHealth("w2", 443, UNHEALTHY)]
-    assert [str(problem) for problem in find_problems({}, NOW, targets=targets)] == [
+    assert [problem.message for problem in find_problems(snapshot_of({}), NOW, targets=targets)] == [
         "the load balancer's target w2:443 is unhealthy"
     ]
 
 
-PROBLEMS = st.lists(st.builds(HealthProblem, st.sampled_from("abc"), st.sampled_from("xy")))
+PROBLEMS = st.lists(st.builds(health_problem, st.sampled_from("abc"), st.sampled_from("xy")))
 
 
 @given(before=PROBLEMS, after=PROBLEMS)
-def test_previously_unhealthy_objects_are_not_blamed_on_drill(
-    before: list[HealthProblem], after: list[HealthProblem]
-) -> None:
+def test_previously_unhealthy_objects_are_not_blamed_on_drill(before: list[Finding], after: list[Finding]) -> None:
     reported = new_problems(after, before)
     preexisting = {problem.subject for problem in before}
     assert set(reported) | {problem for problem in after if problem.subject in preexisting} == set(after)
@@ -169,7 +164,10 @@ def test_previously_unhealthy_objects_are_not_blamed_on_drill(
     )
 )
 def test_malformed_objects_are_tolerated(obj: Object) -> None:
-    assert all(str(problem) for problem in find_problems({kind: [obj] for kind in HEALTH_KINDS}, NOW))
+    assert all(
+        problem.message
+        for problem in find_problems(snapshot_of({view.resource.kind: [obj] for view in HEALTH_VIEWS}), NOW)
+    )
 
 
 class FrozenClock:
@@ -194,9 +192,10 @@ def api_server() -> Iterator[MemoryApi]:
 def test_health_is_compared_with_initial_state(api_server: MemoryApi) -> None:
     api_server.put(NODES, node("w2", unschedulable=True))
     health = HealthBaseline(connect(api_server.access, FAIL_FAST_LIMITS), FrozenClock())
-    assert [str(problem) for problem in health.capture(cluster_health.list_objects(connect(api_server.access)))] == [
-        "node w2 is cordoned"
-    ]
+    assert [
+        problem.message
+        for problem in health.capture(ClusterSnapshot().read(connect(api_server.access), SNAPSHOT_VIEWS))
+    ] == ["node w2 is cordoned"]
     assert health.problems() == []
     api_server.put(DEPLOYMENTS, workload(1))
     api_server.remove(NODES, node())
@@ -221,20 +220,13 @@ def test_unreachable_api_or_load_balancer_is_reported_as_problem(
 
 
 def test_snapshot_is_taken_from_live_cluster(api_server: MemoryApi) -> None:
-    snapshot = take_snapshot(
-        cluster_health.list_objects(connect(api_server.access)),
-        targets=[TargetHealth("w1", 443, TARGET_HEALTHY), TargetHealth("w1", 80, TARGET_HEALTHY)],
-        health=["https://docfast.example"],
-        servers=[api_server.url],
-    )
+    settings = ClusterSnapshot(health=("https://docfast.example",), kubeconfig_server=api_server.url)
+    snapshot = settings.read(connect(api_server.access), SNAPSHOT_VIEWS)
     assert [node.name for node in snapshot.nodes] == ["w1"]
-    assert (snapshot.targets, snapshot.health, snapshot.servers) == (
-        ("w1",),
-        ("https://docfast.example",),
-        (api_server.url,),
-    )
-    assert snapshot.postgres == ()
-    assert take_snapshot(cluster_health.list_objects(connect(api_server.access))).targets is None
+    assert (snapshot.health, snapshot.default_api) == (("https://docfast.example",), [api_server.url])
+    assert (snapshot.postgres, snapshot.targets) == ((), None)
+    checks = [TargetHealth("w1", 443, TARGET_HEALTHY), TargetHealth("w1", 80, TARGET_HEALTHY)]
+    assert snapshot.with_balancer(checks).targets == ("w1",)
 
 
 def test_api_behind_ssh_is_probed_at_its_internal_address() -> None:
@@ -242,10 +234,10 @@ def test_api_behind_ssh_is_probed_at_its_internal_address() -> None:
     address = {"type": "InternalIP", "address": "10.0.0.2"}
     labels = {"node-role.kubernetes.io/control-plane": "true"}
     server = {"metadata": {"name": "mgr", "labels": labels}, "status": {"addresses": [address]}}
-    assert take_snapshot({NODE: [server]}).servers == ("https://10.0.0.2:6443",)
+    assert snapshot_of({"Node": [server]}).default_api == ["https://10.0.0.2:6443"]
 
 
 def test_forbidden_node_listing_raises(api_server: MemoryApi) -> None:
     api_server.fail("nodes", status=403)
     with pytest.raises(KubeRefused):
-        cluster_health.list_objects(connect(api_server.access))
+        ClusterSnapshot().read(connect(api_server.access), SNAPSHOT_VIEWS)

@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common import process
+from drkit.cluster.views.pod_view import PodView
 from drkit.common.errors import PreflightFailed, UsageError
-from drkit.drill.faults.api_faults import is_evictable
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.network_partitions import (
     count_packets,
@@ -25,7 +23,6 @@ from drkit.drill.faults.network_partitions import (
 )
 from drkit.drill.faults.process_faults import UpgradeK3s, upgrade_obstacle
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.inject_faults import FACTORIES, create_fault
 from drkit.drill.resolved_scenario import Injection
 
@@ -108,7 +105,8 @@ def pod(**overrides: Any) -> dict[str, Any]:
 )
 def test_drain_skips_daemonset_static_and_finished_pods(candidate: dict[str, Any], expected: bool) -> None:
     """This matches ``kubectl drain``."""
-    assert is_evictable(candidate, "n1") is expected
+    view = PodView.of(candidate)
+    assert (view.node == "n1" and view.is_evictable) is expected
 
 
 def test_run_id_must_be_safe_in_shells_units_and_tables() -> None:
@@ -122,10 +120,19 @@ def test_run_id_must_be_safe_in_shells_units_and_tables() -> None:
 def test_unknown_fault_kinds_and_nodes_are_refused() -> None:
     context = FaultContext("run", "cluster", {})
     with pytest.raises(UsageError, match="no fault"):
-        create_fault(Injection("set-on-fire", "n1", 0, 1), context)
+        create_fault(Injection(fault="set-on-fire", target="n1", after=0, duration=1), context)
     for kind in FACTORIES:
         with pytest.raises(PreflightFailed):
-            create_fault(Injection(kind, "n1", 0, 1, {"process": "etcd", "path": "/x", "leave_bytes": 1}), context)
+            create_fault(
+                Injection(
+                    fault=kind,
+                    target="n1",
+                    after=0,
+                    duration=1,
+                    options={"process": "etcd", "path": "/x", "leave_bytes": 1},
+                ),
+                context,
+            )
 
 
 def test_revert_unit_and_directory_are_named_after_injection() -> None:
@@ -158,9 +165,12 @@ def test_new_k3s_binary_is_checked_on_node_before_arming(tmp_path: Path, monkeyp
     monkeypatch.setattr(RevertTimer, "arm", lambda *args: f"here, in {args[-1]:.0f} s")
     context = FaultContext("run", "c", {"n1": LocalNode("n1")}, k3s_binary=newer)
     with pytest.raises(PreflightFailed, match="across a minor release are not supported"):
-        UpgradeK3s(Injection("upgrade-k3s", "n1", 0, 1), context, 0).arm(60.0)
+        UpgradeK3s(Injection(fault="upgrade-k3s", target="n1", after=0, duration=1), context, 0).arm(60.0)
     context = FaultContext("run", "c", {"n1": LocalNode("n1")}, k3s_binary=current)
-    assert UpgradeK3s(Injection("upgrade-k3s", "n1", 0, 1), context, 0).arm(60.0) == "here, in 1860 s"
+    assert (
+        UpgradeK3s(Injection(fault="upgrade-k3s", target="n1", after=0, duration=1), context, 0).arm(60.0)
+        == "here, in 1860 s"
+    )
 
 
 def test_missing_provider_hint_names_drills_key() -> None:
@@ -168,15 +178,3 @@ def test_missing_provider_hint_names_drills_key() -> None:
     with pytest.raises(PreflightFailed) as refused:
         FaultContext("run", "c", {}).provider()
     assert "drills: {provider: hetzner" in refused.value.hint
-
-
-def test_delay_is_refused_on_a_node_that_cannot_add_netem() -> None:
-    def run_without_programs(argv: list[str], **_: object) -> process.Completed:
-        return process.run(
-            ["env", "PATH=/nonexistent", "/bin/sh", *argv[1:]], deadline=60, env=process.clean_environment()
-        )
-
-    node: Any = SimpleNamespace(name="w1", run=run_without_programs)
-    injection = Injection("slow-network", "w1", 0.0, 1.0, {"delay": 0.05, "to": "all"})
-    fault = SlowNetwork(injection, FaultContext("run", "cluster", {"w1": node}), 0)
-    assert "modprobe sch_netem" in fault.find_obstacle()

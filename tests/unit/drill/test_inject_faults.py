@@ -28,7 +28,7 @@ def no_node_problems() -> list[str]:
     return []
 
 
-INJECTION = Injection("power-off", "w1", after=0.0, lasts=0.1)
+INJECTION = Injection(fault="power-off", target="w1", after=0.0, duration=0.1)
 
 
 def phases(path: Path) -> list[tuple[int, str]]:
@@ -41,13 +41,13 @@ ALL_PHASES = ["armed", "sent", "acknowledged", "confirmed", "reverting", "revert
 
 def test_fault_passes_through_all_phases_in_order(tmp_path: Path) -> None:
     fault = FakeFault()
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert [phase for _, phase in phases(tmp_path / "record")] == ALL_PHASES
     times = {entry.phase: entry.at for entry in read_record(tmp_path / "record") if isinstance(entry, FaultPhase)}
-    assert times["reverting"] - times["sent"] >= INJECTION.lasts
+    assert times["reverting"] - times["sent"] >= INJECTION.duration
     assert not fault.on
     assert not injector.errors
 
@@ -57,13 +57,16 @@ def wait_until_done(injector: FaultInjector) -> None:
 
 
 def test_second_fault_is_timed_from_the_first(tmp_path: Path) -> None:
-    second = Injection("drain", "w2", after=0.15, lasts=0.05)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [FakeFault(), FakeFault()], [Injection("power-off", "w1", 0, 0.3), second], recorder, no_node_problems
-        )
-        injector.start()
-        wait_until_done(injector)
+    second = Injection(fault="drain", target="w2", after=0.15, duration=0.05)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector(
+        [FakeFault(), FakeFault()],
+        [Injection(fault="power-off", target="w1", after=0, duration=0.3), second],
+        recorder,
+        no_node_problems,
+    )
+    injector.start()
+    wait_until_done(injector)
     sent = [
         entry.at
         for entry in read_record(tmp_path / "record")
@@ -76,13 +79,13 @@ def test_second_fault_is_timed_from_the_first(tmp_path: Path) -> None:
 def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The safety checks did not approve two servers being down at once."""
     monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 0.2)
-    second = Injection("power-off", "w2", after=0.3, lasts=0.1)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [FakeFault(failing_step="undo"), FakeFault()], [INJECTION, second], recorder, no_node_problems
-        )
-        injector.start()
-        wait_until_done(injector)
+    second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector(
+        [FakeFault(failing_step="undo"), FakeFault()], [INJECTION, second], recorder, no_node_problems
+    )
+    injector.start()
+    wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
     assert any("power-off of w2 was not injected" in str(error) for error in injector.errors)
 
@@ -91,11 +94,11 @@ def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.
     """Losing a second server could cost etcd its quorum."""
     monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
     problems = ["node w1 is not a voting member of etcd"]
-    second = Injection("power-off", "w2", 0.3, 0.1)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(), FakeFault()], [INJECTION, second], recorder, lambda: problems)
-        injector.start()
-        wait_until_done(injector)
+    second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([FakeFault(), FakeFault()], [INJECTION, second], recorder, lambda: problems)
+    injector.start()
+    wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
     assert "power-off of w2 was not injected: node w1 is not a voting member of etcd" in str(injector.errors[0])
 
@@ -105,42 +108,48 @@ def test_unrecovered_node_is_detected_during_another_long_fault(
 ) -> None:
     monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
     problems = ["node w0 is not ready", "node w1 is not a voting member of etcd"]
-    injections = [Injection("k3s-stop", "w0", 0, 600), Injection("power-off", "w1", 0.1, 0.2)]
-    injections.append(Injection("power-off", "w2", 0.5, 0.1))
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: problems)
-        injector.start()
-        wait_until_done(injector)
+    injections = [
+        Injection(fault="k3s-stop", target="w0", after=0, duration=600),
+        Injection(fault="power-off", target="w1", after=0.1, duration=0.2),
+    ]
+    injections.append(Injection(fault="power-off", target="w2", after=0.5, duration=0.1))
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: problems)
+    injector.start()
+    wait_until_done(injector)
     assert (1, "confirmed") in phases(tmp_path / "record")
     assert (2, "sent") not in phases(tmp_path / "record")
     assert "power-off of w2 was not injected: node w1 is not a voting member of etcd" in str(injector.errors[0])
 
 
 def test_node_under_active_fault_need_not_be_healthy(tmp_path: Path) -> None:
-    injections = [Injection("cordon", "w1", 0, 600), Injection("k3s-restart", "w1", 0.1, 0.1)]
-    injections.append(Injection("slow-network", "w1", 0.5, 0.1))
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: ["node w1 is cordoned"]
-        )
-        injector.start()
-        try:
-            until(lambda: injector.errors or (2, ALL_PHASES[-1]) in phases(tmp_path / "record"))
-        finally:
-            injector.stop()
+    injections = [
+        Injection(fault="cordon", target="w1", after=0, duration=600),
+        Injection(fault="k3s-restart", target="w1", after=0.1, duration=0.1),
+    ]
+    injections.append(Injection(fault="isolate", target="w1", after=0.5, duration=0.1))
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector(
+        [FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: ["node w1 is cordoned"]
+    )
+    injector.start()
+    try:
+        until(lambda: injector.errors or (2, ALL_PHASES[-1]) in phases(tmp_path / "record"))
+    finally:
+        injector.stop()
     assert not injector.errors
     assert (2, "confirmed") in phases(tmp_path / "record")
 
 
 def test_next_fault_waits_for_previous_node_to_recover(tmp_path: Path) -> None:
     polls = [["node w1 is not ready"], ["node w1 is not ready"], []]
-    second = Injection("power-off", "w2", 0.3, 0.1)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [FakeFault(), FakeFault()], [INJECTION, second], recorder, lambda: polls.pop(0) if polls else []
-        )
-        injector.start()
-        wait_until_done(injector)
+    second = Injection(fault="power-off", target="w2", after=0.3, duration=0.1)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector(
+        [FakeFault(), FakeFault()], [INJECTION, second], recorder, lambda: polls.pop(0) if polls else []
+    )
+    injector.start()
+    wait_until_done(injector)
     assert not injector.errors
     assert not polls
     assert (1, "confirmed") in phases(tmp_path / "record")
@@ -149,24 +158,27 @@ def test_next_fault_waits_for_previous_node_to_recover(tmp_path: Path) -> None:
 def test_unconfirmed_fault_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run is already invalid, so further faults would only do harm."""
     monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.3)
-    second = Injection("power-off", "w2", 0.5, 0.1)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [FakeFault(failing_step="no-op"), FakeFault()], [INJECTION, second], recorder, no_node_problems
-        )
-        injector.start()
-        wait_until_done(injector)
+    second = Injection(fault="power-off", target="w2", after=0.5, duration=0.1)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector(
+        [FakeFault(failing_step="no-op"), FakeFault()], [INJECTION, second], recorder, no_node_problems
+    )
+    injector.start()
+    wait_until_done(injector)
     assert (1, "sent") not in phases(tmp_path / "record")
 
 
 def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
     faults = [FakeFault(), FakeFault()]
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
-        injector = FaultInjector(faults, injections, recorder, no_node_problems)
-        injector.start()
-        assert faults[0].checked.wait(60)
-        injector.stop()
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injections = [
+        Injection(fault="power-off", target="w1", after=0, duration=600),
+        Injection(fault="power-off", target="w2", after=600, duration=600),
+    ]
+    injector = FaultInjector(faults, injections, recorder, no_node_problems)
+    injector.start()
+    assert faults[0].checked.wait(60)
+    injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
     assert (1, "sent") not in phases(tmp_path / "record")
     assert {(0, "reverted"), (1, "reverted")} <= set(phases(tmp_path / "record"))
@@ -175,10 +187,10 @@ def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
 def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
     """The fault may have taken effect before the error."""
     fault, next_fault = FakeFault(failing_step="inject"), FakeFault()
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([fault, next_fault], [INJECTION, INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([fault, next_fault], [INJECTION, INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert not fault.on
     assert [str(error) for error in injector.errors] == ["gone"]
     assert (1, "sent") not in phases(tmp_path / "record")
@@ -186,10 +198,10 @@ def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
 
 def test_fault_without_effect_is_unconfirmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.3)
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(failing_step="no-op")], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([FakeFault(failing_step="no-op")], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert (0, "unconfirmed") in phases(tmp_path / "record")
     assert (0, "confirmed") not in phases(tmp_path / "record")
 
@@ -210,10 +222,10 @@ def test_confirmation_is_retried_on_unreachable_node(
                 raise NodeUnreachable("connection refused")
             return super().confirm()
 
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([Busy()], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([Busy()], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert not injector.errors
     (confirmation,) = (
         entry
@@ -232,10 +244,10 @@ def test_confirmation_timeout_starts_after_injection(tmp_path: Path, monkeypatch
             threading.Event().wait(0.2)
             return super().inject()
 
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([Slow()], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([Slow()], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert [phase for _, phase in phases(tmp_path / "record")] == ALL_PHASES
 
 
@@ -252,10 +264,10 @@ def test_revert_is_retried_on_unreachable_node(tmp_path: Path) -> None:
             return super().revert()
 
     fault = Busy()
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert not injector.errors
     assert not fault.on
 
@@ -269,10 +281,10 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
                 raise NodeUnreachable("the connection broke")
             return NOTHING_TO_REVERT
 
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([Disconnecting()], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([Disconnecting()], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     messages = [
         entry.message
         for entry in read_record(tmp_path / "record")
@@ -282,10 +294,10 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
 
 
 def test_failed_revert_is_reported(tmp_path: Path) -> None:
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(failing_step="undo")], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([FakeFault(failing_step="undo")], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert [str(error) for error in injector.errors] == ["gone"]
     assert (0, "reverted") not in phases(tmp_path / "record")
 
@@ -310,13 +322,16 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(threading.Thread, "join", join_interrupted)
     faults = [Slow(), FakeFault()]
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
-        injector = FaultInjector(faults, injections, recorder, no_node_problems)
-        injector.start()
-        assert faults[0].checked.wait(60)
-        with pytest.raises(KeyboardInterrupt):
-            injector.stop()
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injections = [
+        Injection(fault="power-off", target="w1", after=0, duration=600),
+        Injection(fault="power-off", target="w2", after=600, duration=600),
+    ]
+    injector = FaultInjector(faults, injections, recorder, no_node_problems)
+    injector.start()
+    assert faults[0].checked.wait(60)
+    with pytest.raises(KeyboardInterrupt):
+        injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
 
 
@@ -327,18 +342,18 @@ def test_faults_are_reverted_when_record_disk_is_full(tmp_path: Path, lost: str)
     class Full(Recorder):
         full = False
 
-        def write(self, entry: RecordEntry, *, durably: bool = False) -> None:
-            self.full = self.full or (isinstance(entry, FaultPhase) and entry.phase == lost)
+        def write(self, *entries: RecordEntry, durably: bool = False) -> None:
+            self.full = self.full or any(isinstance(entry, FaultPhase) and entry.phase == lost for entry in entries)
             if self.full:
                 raise OSError(errno.ENOSPC, "No space left on device")
-            super().write(entry, durably=durably)
+            super().write(*entries, durably=durably)
 
-    with Full(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(faults, [INJECTION, INJECTION], recorder, no_node_problems)
-        with nullcontext() if lost != "armed" else pytest.raises(ProberFailed, match="No space left"):
-            injector.start()
-            wait_until_done(injector)
-        injector.stop()
+    recorder = Full(tmp_path / "record", 0.0)
+    injector = FaultInjector(faults, [INJECTION, INJECTION], recorder, no_node_problems)
+    with nullcontext() if lost != "armed" else pytest.raises(ProberFailed, match="No space left"):
+        injector.start()
+        wait_until_done(injector)
+    injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
     assert lost in {"armed", "reverting"} or "No space left" in str(injector.errors[0])
 
@@ -352,21 +367,19 @@ def test_interrupted_injection_is_reverted_without_traceback(tmp_path: Path) -> 
             raise KeyboardInterrupt
 
     fault = Drained()
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
-        injector.start()
-        wait_until_done(injector)
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([fault], [INJECTION], recorder, no_node_problems)
+    injector.start()
+    wait_until_done(injector)
     assert not fault.on
 
 
 def test_nothing_is_injected_if_any_fault_cannot_be_armed(tmp_path: Path) -> None:
     first = FakeFault()
-    with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector(
-            [first, FakeFault(failing_step="arm")], [INJECTION, INJECTION], recorder, no_node_problems
-        )
-        with pytest.raises(PreflightFailed):
-            injector.start()
-        injector.stop()
+    recorder = Recorder(tmp_path / "record", 0.0)
+    injector = FaultInjector([first, FakeFault(failing_step="arm")], [INJECTION, INJECTION], recorder, no_node_problems)
+    with pytest.raises(PreflightFailed):
+        injector.start()
+    injector.stop()
     assert not first.armed
     assert (0, "sent") not in phases(tmp_path / "record")

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import zipfile
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from typer.testing import CliRunner
 import drkit
 from drkit.cli.main import app
 from drkit.common.state import write_durably
+from drkit.common.values import to_document
 from drkit.drill import history, scenario_files
 from tests.support.drill import example
 
@@ -48,7 +48,7 @@ def test_shipped_scenarios_are_listed_without_configuration() -> None:
 
 def test_last_verdict_is_shown() -> None:
     run = history.run_name("worker-down", datetime(2026, 11, 22, 2, 45, tzinfo=UTC))
-    document = replace(example.exceeded(), scenario="worker-down", started="2026-11-22T02:45:00.000Z").as_json()
+    document = to_document(example.exceeded().replace(scenario="worker-down"))
     write_durably(history.drills_dir() / f"{run}.verdict.json", json.dumps(document))
     assert _scenarios_by_name()["worker-down"]["last_verdict"] == "exceeded"
     (line,) = (line for line in _run_list().splitlines() if line.startswith("worker-down "))

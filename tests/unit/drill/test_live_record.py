@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
+from drkit.common.values import to_document
 from drkit.drill.phases import RecordFollower, SeriesStatus, unhealthy_series
-from drkit.drill.record import FAILED, OK, ProbeResult, Recorder, to_line
+from drkit.drill.record import FAILED, OK, ProbeResult, Recorder
 
 
 def probe_result(number: int, outcome: str = OK, probe: str = "page", *, session: bool = False) -> ProbeResult:
@@ -16,26 +18,26 @@ def probe_result(number: int, outcome: str = OK, probe: str = "page", *, session
 
 def test_record_is_read_incrementally_across_partial_lines(tmp_path: Path) -> None:
     path = tmp_path / "record.jsonl"
-    with Recorder(path, 0.0) as recorder:
-        live = RecordFollower(path, [("page", False)])
-        recorder.write(probe_result(0))
-        assert live.poll()["page", False].consecutive_successes == 1
-        line = to_line(probe_result(1))
-        with path.open("ab") as file:
-            file.write(line[:20])
-            file.flush()
-            assert live.poll()["page", False].requests == 1
-            file.write(line[20:])
-        recorder.write(probe_result(2, FAILED))
-        recorder.write(probe_result(3))
+    recorder = Recorder(path, 0.0)
+    live = RecordFollower(path, [("page", False)])
+    recorder.write(probe_result(0))
+    assert live.poll()["page", False].consecutive_successes == 1
+    line = json.dumps(to_document(probe_result(1))).encode() + b"\n"
+    with path.open("ab") as file:
+        file.write(line[:20])
+        file.flush()
+        assert live.poll()["page", False].requests == 1
+        file.write(line[20:])
+    recorder.write(probe_result(2, FAILED))
+    recorder.write(probe_result(3))
     status = live.poll()["page", False]
     assert (status.requests, status.consecutive_successes, status.healthy_since) == (4, 1, 3.1)
 
 
 def test_unexpected_series_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "record.jsonl"
-    with Recorder(path, 0.0) as recorder:
-        recorder.write(probe_result(0, session=True))
+    recorder = Recorder(path, 0.0)
+    recorder.write(probe_result(0, session=True))
     assert RecordFollower(path, [("page", False)]).poll() == {("page", False): SeriesStatus()}
 
 

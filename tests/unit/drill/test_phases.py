@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from drkit.common import process
 from drkit.common.errors import Interrupted, SourceFailed
 from drkit.common.progress import PlainReporter
-from drkit.drill.judge import judge
+from drkit.drill.history import report_drill
 from drkit.drill.phases import DrillComponents, run_phases
 from drkit.drill.record import (
     AFTER,
@@ -36,11 +37,11 @@ from tests.support.waiting import until
 
 EVERY = 0.02
 DRILL = Drill(
-    "switch",
-    "Something is turned off",
+    scenario="switch",
+    title="Something is turned off",
     steady_seconds=0.2,
-    probes=(Probe("page", "http", "http://127.0.0.1/", EVERY, 0.1, 1.0),),
-    injections=(Injection("switch", "w1", 0.0, 0.3),),
+    probes=(Probe(name="page", kind="http", where="http://127.0.0.1/", every=EVERY, timeout=0.1, window=1.0),),
+    injections=(Injection(fault="switch", target="w1", after=0.0, duration=0.3),),
     needed=3,
     settle_seconds=60.0,
 )
@@ -114,8 +115,7 @@ def run_and_read(path: Path, cluster: FakeCluster, drill: Drill = DRILL) -> list
     """Run the drill and return the entries of its record."""
     run_phases(
         path,
-        lambda at: BeginEntry(at, "run", "", drill.as_json(), "0", "test"),
-        drill,
+        BeginEntry(0.0, "run", datetime.now(UTC), drill, "0", "test"),
         cluster.parts(),
         PlainReporter(),
     )
@@ -133,7 +133,7 @@ def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", cluster)
     assert isinstance(entries[0], BeginEntry)
     assert entry_labels(SteadyStateCheck, entries) == [BEFORE, AFTER]
-    assert all(entry.holds for entry in entries if isinstance(entry, SteadyStateCheck))
+    assert all(entry.healthy for entry in entries if isinstance(entry, SteadyStateCheck))
     assert entry_labels(FaultPhase, entries) == ["armed", "sent", "acknowledged", "confirmed", "reverting", "reverted"]
     assert isinstance(entries[-2], InstanceRows)
     assert entry_labels(EndEntry, entries) == ["done"]
@@ -149,7 +149,7 @@ def test_ineffective_fault_invalidates_drill(
         monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.5)
     path = tmp_path / "record"
     run_and_read(path, FakeCluster(FakeFault(failing_step=failing_step)))
-    verdict = judge.judge_file(path)
+    verdict = report_drill(path)
     assert verdict.exit_code == 22, "the control probe sent no requests either"
     assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(failing_step)
 
@@ -158,7 +158,9 @@ def test_ineffective_fault_invalidates_drill(
 def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", FakeCluster(broken=True))
     assert entry_labels(FaultPhase, entries) == []
-    assert [(entry.when, entry.holds) for entry in entries if isinstance(entry, SteadyStateCheck)] == [(BEFORE, False)]
+    assert [(entry.when, entry.healthy) for entry in entries if isinstance(entry, SteadyStateCheck)] == [
+        (BEFORE, False)
+    ]
     assert entry_labels(EndEntry, entries) == ["done"]
 
 
@@ -194,16 +196,16 @@ def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
             return super().revert()
 
     cluster.fault = DamagingFault()
-    entries = run_and_read(tmp_path / "record", cluster, replace(DRILL, settle_seconds=2.0))
+    entries = run_and_read(tmp_path / "record", cluster, DRILL.replace(settle_seconds=2.0))
     after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
-    assert (after.when, after.holds, after.message) == (AFTER, False, "node w1 is not ready")
+    assert (after.when, after.healthy, after.message) == (AFTER, False, "node w1 is not ready")
 
 
 @pytest.mark.usefixtures("isolated_child_processes")
 @pytest.mark.parametrize(("failing_step", "message"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
 def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, failing_step: str, message: str) -> None:
     cluster = FakeCluster(FakeFault(failing_step=failing_step))
-    drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
+    drill = DRILL.replace(injections=(DRILL.injections[0].replace(duration=600.0),))
 
     def interrupt() -> None:
         assert cluster.fault.checked.wait(60)
@@ -218,7 +220,7 @@ def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, failin
 
 def test_prober_death_ends_drill_and_reverts_fault(tmp_path: Path) -> None:
     cluster = FakeCluster()
-    drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
+    drill = DRILL.replace(injections=(DRILL.injections[0].replace(duration=600.0),))
 
     def die() -> None:
         assert cluster.fault.checked.wait(60)

@@ -15,6 +15,7 @@ from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.connection import scram_verifier
 from drkit.common.errors import PreflightFailed
+from drkit.common.values import Ref
 from drkit.drill.measurement import ProbeContext, connect_probes
 from drkit.drill.probes.prober import TunnelPool
 from drkit.drill.probes.prober_config import (
@@ -28,6 +29,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
 from drkit.drill.target_cluster import find_stand_ins
+from tests.support.cluster_views import snapshot_of
 
 ACCESS = ApiAccess("https://192.0.2.10:6443", b"", "", KubeCredentials(token="secret"))
 SQL = {
@@ -55,12 +57,12 @@ def cluster_access(
 ) -> ProbeContext:
     """Return access to a cluster with one affected and one unaffected node."""
     nodes = [[cast("Node", FakeNode(name)) for name in names] for names in (unaffected, affected)]
-    passwords = {"postgres/main-db": "p4ssw0rd"}
+    passwords = {Ref.parse("postgres/main-db"): "p4ssw0rd"}
     return ProbeContext("run", ACCESS, ingress, passwords, *nodes)
 
 
 def probe(kind: str, **options: str) -> Probe:
-    return Probe(f"{kind}/x", kind, "somewhere", 0.2, 2.0, 10.0, options=options)
+    return Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=options)
 
 
 def connection_for(spec: Probe, access: ProbeContext, tunnels: TunnelPool | None = None) -> Any:
@@ -149,4 +151,7 @@ def test_stand_ins_are_detected_by_name_or_label() -> None:
         "Deployment": [workload("cnpg-stand-in-controller-manager"), workload("coredns")],
         "DaemonSet": [workload("ingress", app="ingress-stand-in")],
     }
-    assert find_stand_ins(objects) == ("kube-system/cnpg-stand-in-controller-manager", "kube-system/ingress")
+    assert find_stand_ins(snapshot_of(objects).workloads) == (
+        "kube-system/cnpg-stand-in-controller-manager",
+        "kube-system/ingress",
+    )

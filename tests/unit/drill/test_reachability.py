@@ -15,16 +15,16 @@ import pytest
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import Node
 from drkit.drill import measurement
-from drkit.drill.cluster_health import POD, SERVICE
 from drkit.drill.resolved_scenario import Probe
+from tests.support.cluster_views import views_of
 from tests.support.drill.sample_clusters import reference
 from tests.support.kube.api_server import memory_api, resource
 
 POLICIES = resource("networkpolicies", "NetworkPolicy", "networking.k8s.io")
 LABELS = {"cnpg.io/poolerName": "main-db-pooler"}
 OBJECTS: dict[str, list[dict[str, Any]]] = {
-    SERVICE: [{"metadata": {"namespace": "postgres", "name": "main-db-pooler"}, "spec": {"selector": LABELS}}],
-    POD: [{"metadata": {"namespace": "postgres", "name": "pooler-1", "labels": LABELS}}],
+    "Service": [{"metadata": {"namespace": "postgres", "name": "main-db-pooler"}, "spec": {"selector": LABELS}}],
+    "Pod": [{"metadata": {"namespace": "postgres", "name": "pooler-1", "labels": LABELS}}],
 }
 SQL_OPTIONS = {"service": "postgres/main-db-pooler", "address": "10.43.0.21:5432", "via": "unaffected"}
 DNS_OPTIONS = {"service": "kube-system/kube-dns", "address": "10.43.0.10:53", "host": "kubernetes.default"}
@@ -68,14 +68,16 @@ class FakeNode:
 
 def reachability_errors(kind: str, options: dict[str, str], turns: str, *policies: dict[str, Any]) -> str:
     """Check one probe through the control plane node, and return the joined error messages."""
-    probe = Probe(f"{kind}/x", kind, "somewhere", 0.2, 2.0, 10.0, options=options)
+    probe = Probe(name=f"{kind}/x", kind=kind, where="somewhere", every=0.2, timeout=2.0, window=10.0, options=options)
     with memory_api() as api, Backend(turns) as backend:
         api.resources = [POLICIES]
         api.add(POLICIES, *policies)
         thread = threading.Thread(target=backend.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         nodes = [cast("Node", FakeNode(backend))]
-        errors = measurement.unreachable_services(connect(api.access), OBJECTS, reference(), [probe], nodes, ())
+        errors = measurement.unreachable_services(
+            connect(api.access), reference().with_objects(views_of(OBJECTS)), [probe], nodes, ()
+        )
         backend.shutdown()
         thread.join()
     return " ".join(errors)
@@ -92,7 +94,7 @@ def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def counted_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the check time out after a number of attempts, however long they take."""
-    monkeypatch.setattr(measurement, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
+    monkeypatch.setattr("drkit.common.waiting.time", SimpleNamespace(monotonic=count(step=0.25).__next__))
     monkeypatch.setattr(measurement, "_PAUSE_SECONDS", 0.01)
 
 

@@ -12,8 +12,9 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.common.clock import parse_timestamp
 from drkit.drill import history
-from drkit.drill.record import BeginEntry, EndEntry, RecordEntry, to_line
+from drkit.drill.record import BeginEntry, EndEntry, RecordEntry, record_journal
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
 
@@ -31,7 +32,7 @@ def _run_command(*args: str) -> tuple[int, str]:
 
 
 def _sample_drill(outage_seconds: float = 1.0) -> RecordBuilder:
-    builder = RecordBuilder(steady=2, fault_at=3, lasts=6, after=4).probe(
+    builder = RecordBuilder(steady=2, fault_at=3, duration=6, after=4).probe(
         "page", HTTP, window=2.0, outages=[(0.0, outage_seconds)]
     )
     return builder.probe("write", SQL_WRITE, window=5.0).requiring(NOTHING_LOST)
@@ -56,7 +57,7 @@ def _remove_end_entry(path: Path) -> None:
         (lambda: _lose_writes(_sample_drill(3.0)), _remove_end_entry, 21, "lost: 3 of "),
         (lambda: _sample_drill(3.0), _remove_end_entry, 22, "invalid: the record was truncated"),
     ],
-    ids=["kept", "exceeded", "lost", "lost and invalid", "invalid"],
+    ids=["passed", "exceeded", "lost", "lost and invalid", "invalid"],
 )
 def test_exit_code_and_reports_match_verdict(
     tmp_path: Path, make: Callable[[], RecordBuilder], damage: Callable[[Path], None], status: int, message: str
@@ -93,10 +94,11 @@ def _add_past_run(day: int, outage_seconds: float, cluster: str = "docfast", *, 
     for entry in _sample_drill(outage_seconds).entries():
         if isinstance(entry, BeginEntry):
             started = f"2026-11-{day:02}T02:45:00.000Z"
-            entries.append(replace(entry, run=path.stem, started=started, cluster=cluster))
+            entries.append(replace(entry, run=path.stem, started=parse_timestamp(started), cluster=cluster))
         elif valid or not isinstance(entry, EndEntry):
             entries.append(entry)
-    path.write_bytes(b"".join(to_line(entry) for entry in entries))
+    path.unlink(missing_ok=True)
+    record_journal(path).extend(entries)
     _run_command("report", str(path))
 
 
@@ -113,7 +115,7 @@ def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> N
     _add_past_run(4, 6.0, valid=False)
     (history.drills_dir() / "20261105T024500Z-worker-down.verdict.json").write_text("{}")
     trend = _trend()
-    assert [run["outcome"] for run in trend["runs"]] == ["kept", "kept", "exceeded", "invalid"]
+    assert [run["outcome"] for run in trend["runs"]] == ["passed", "passed", "exceeded", "invalid"]
     line = next(line for line in trend["lines"] if line["probe"] == "page")
     assert (line["median"], line["worst"], line["recent_runs"]) == (1.5, 3.0, 3)
     assert len(trend["unreadable"]) == 1

@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill import scenario_files
-from drkit.drill.resolved_scenario import EXPECTATIONS, INVARIANTS, PROBE_KINDS
+from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, PROBE_KINDS, PROMOTED, RESCHEDULED
 from drkit.drill.scenario_files import (
     bundled_dir,
     find_scenario,
@@ -30,7 +30,6 @@ from drkit.drill.scenario_model import (
     FAULTS,
     KillProcessOptions,
     Scenario,
-    SlowNetworkOptions,
     SqlWriteProbeSpec,
     parse_bytes,
     parse_seconds,
@@ -60,7 +59,7 @@ def test_omitted_keys_have_defaults(tmp_path: Path) -> None:
     assert isinstance(probe, SqlWriteProbeSpec)
     assert (probe.every, probe.timeout, probe.window, probe.session) == (0.2, 2.0, 15.0, True)
     assert probe.through is None
-    assert (fault.after, fault.lasts) == (0.0, 60.0)
+    assert (fault.after, fault.duration) == (0.0, 60.0)
     assert (scenario.steady.seconds, scenario.needed, scenario.settle) == (15.0, 25, 300.0)
     assert (scenario.during, scenario.lab_only, scenario.suite) == (None, False, ())
 
@@ -68,12 +67,10 @@ def test_omitted_keys_have_defaults(tmp_path: Path) -> None:
 def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path) -> None:
     text = PROBES + (
         "faults:\n"
-        "  - {fault: slow-network, on: {node: worker}, options: {delay: 200ms, jitter: 0.05}}\n"
         "  - {fault: fill-disk, on: {node: with-primary}, after: 1m, options: {leave_bytes: 1Mi}}\n"
         "  - {fault: kill-process, on: {node: etcd}, options: {process: etcd}}\n"
     )
-    slow, full, killed = load_scenario(_write(tmp_path, text)).faults
-    assert slow.options == SlowNetworkOptions(delay=0.2, jitter=0.05)
+    full, killed = load_scenario(_write(tmp_path, text)).faults
     assert full.after == 60.0
     assert full.options.model_dump() == {"path": "/var/lib/rancher", "leave_bytes": 1024 * 1024}
     assert killed.options == KillProcessOptions(process="etcd", signal="KILL")
@@ -100,8 +97,8 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
         (FAULT + "title: t\nprobes: [{kind: sql-write, database: d}]\n", "3:28: probes.0.database", "unknown key"),
         (FAULT + "title: t\nprobes: [{kind: sql-read, database: d}]\n", "3:27: probes.0.database", "unknown key"),
         (FAULT + "title: t\nprobes: [{kind: http, name: a}, {kind: dns, name: a}]\n", "3:1: probes", "a appears"),
-        (FAULT + "title: t\nprobes: [{kind: http}]\nhold: [one primary]\n", "4:1: hold", "sql-write"),
-        (MINIMAL + "hold: [no write lost]\n", "5:8: hold.0", "no acknowledged write lost"),
+        (FAULT + "title: t\nprobes: [{kind: http}]\ninvariants: [one primary]\n", "4:1: invariants", "sql-write"),
+        (MINIMAL + "invariants: [no write lost]\n", "5:14: invariants.0", "no acknowledged write lost"),
         (MINIMAL + "expect: promoted\n", "5:1: expect", "expected"),
         (MINIMAL + "during: restore\n", "5:1: during", "'backup'"),
         (MINIMAL + "steady: {for: 0}\n", "5:10: steady.for", "more than 0"),
@@ -110,12 +107,7 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
         (PROBES + "faults: [{fault: drain, on: {pod: primary}}]\n", "4:30: faults.0.on.pod", "unknown key"),
         (PROBES + "faults: [{fault: delete-pod, on: {pod: any}}]\n", "4:30: faults.0.on.labels", "every pod"),
         (PROBES + "faults: [{fault: drain, on: {node: wrker}}]\n", "4:30: faults.0.on.node", "'worker'"),
-        (PROBES + "faults: [{fault: slow-network, on: {node: any}}]\n", "4:10: faults.0.options", "missing"),
-        (
-            PROBES + "faults: [{fault: slow-network, on: {node: any}, options: {jitter: 1}}]\n",
-            "4:49: faults.0.options",
-            "a delay, a loss_percent, or both",
-        ),
+        (PROBES + "faults: [{fault: kill-process, on: {node: any}}]\n", "4:10: faults.0.options", "missing"),
         (
             PROBES + "faults: [{fault: fill-disk, on: {node: any}, options: {path: ../x}}]\n",
             "4:56: faults.0.options.path",
@@ -135,7 +127,7 @@ def test_error_is_reported_with_line_and_column(
 
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     text = (
-        "titel: t\nprobes: [{kind: http, windw: 3}]\nhold: [one primary]\n"
+        "titel: t\nprobes: [{kind: http, windw: 3}]\ninvariants: [one primary]\n"
         "faults: [{fault: delete-pod, on: {pod: primary}, options: {grace: -1}}]\n"
     )
     positions = [line.split(" ")[0] for line in _load_error(tmp_path, text).splitlines()]
@@ -175,7 +167,7 @@ def test_invalid_size_is_rejected(written: Any) -> None:
         parse_bytes(written)
 
 
-_KEYS = ["title", "probes", "faults", "kind", "http", "fault", "drain", "on", "node", "worker", "options", "hold"]
+_KEYS = ["title", "probes", "faults", "kind", "http", "fault", "drain", "on", "node", "worker", "options", "invariants"]
 _VALUES: st.SearchStrategy[Any] = st.recursive(
     st.sampled_from([None, True, 0, 1.5, "15s", *_KEYS]),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(_KEYS), inner, max_size=4),
@@ -194,8 +186,8 @@ def test_arbitrary_content_gives_configuration_error_with_position(written: dict
 
 def test_schema_covers_all_probes_faults_expectations_and_invariants() -> None:
     fields = Scenario.model_fields
-    assert get_args(get_args(fields["expect"].annotation)[0]) == EXPECTATIONS
-    assert get_args(get_args(fields["hold"].annotation)[0]) == INVARIANTS
+    assert get_args(get_args(fields["expect"].annotation)[0]) == (PROMOTED, RESCHEDULED)
+    assert get_args(get_args(fields["invariants"].annotation)[0]) == (NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT)
     shape = scenario_files.json_schema()
     assert set(shape["properties"]["probes"]["items"]["discriminator"]["mapping"]) == set(PROBE_KINDS)
     assert set(shape["properties"]["faults"]["items"]["discriminator"]["mapping"]) == set(FAULT_KINDS) == set(FAULTS)
@@ -218,7 +210,7 @@ def test_schema_accepts_shipped_scenarios_and_locates_errors() -> None:
     document = YAML(typ="safe").load(find_scenario("worker-down", None).file.read_text(encoding="utf-8"))
     assert _schema_error_paths({**document, "titel": "x"}) == [""]
     assert _schema_error_paths({**document, "probes": []}) == ["probes"]
-    assert _schema_error_paths({**document, "hold": ["luck"]}) == ["hold.0"]
+    assert _schema_error_paths({**document, "invariants": ["luck"]}) == ["invariants.0"]
     assert _schema_error_paths({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]})
 
 

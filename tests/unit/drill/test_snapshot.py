@@ -7,7 +7,12 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.drill.snapshot import NodeInfo, PodInfo, PoolerInfo, PostgresInfo, ServiceInfo, snapshot_from_objects
+from drkit.cluster.views.cluster_view import ALL_VIEWS
+from drkit.cluster.views.node_view import NodeTaint, NodeView
+from drkit.drill.choose_targets import resolve_scenario
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.snapshot import find_primary
+from tests.support.cluster_views import snapshot_of
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 
@@ -39,11 +44,15 @@ def test_nodes_have_roles_status_and_internal_address_first() -> None:
     worker = _node("w1", "10.0.0.3", unschedulable=True, podCIDR="10.42.1.0/24")
     worker["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
     server = _node("mgr", "10.0.0.2", "control-plane", "etcd", podCIDRs=["10.42.0.0/24"])
-    snapshot = snapshot_from_objects([worker, server], [])
-    assert snapshot.nodes == (
-        NodeInfo("mgr", ("control-plane", "etcd"), ("10.0.0.2", "198.51.100.7"), pod_ranges=("10.42.0.0/24",)),
-        NodeInfo("w1", (), ("10.0.0.3", "198.51.100.7"), ready=False, schedulable=False, pod_ranges=("10.42.1.0/24",)),
-    )
+    snapshot = snapshot_of({"Node": [worker, server]})
+    assert [(node.name, node.ips, node.pod_ranges) for node in snapshot.nodes] == [
+        ("mgr", ("10.0.0.2", "198.51.100.7"), ("10.42.0.0/24",)),
+        ("w1", ("10.0.0.3", "198.51.100.7"), ("10.42.1.0/24",)),
+    ]
+    assert [(node.is_etcd_member, node.ready, node.cordoned) for node in snapshot.nodes] == [
+        (True, True, False),
+        (False, False, True),
+    ]
     assert [node.is_server for node in snapshot.nodes] == [True, False]
     assert snapshot.api == ("10.0.0.2:6443",)
 
@@ -70,19 +79,23 @@ def test_postgres_instances_exclude_pooler_job_and_terminating_pods() -> None:
         "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 5432}]},
     }
     headless = {"metadata": {"namespace": "postgres", "name": "headless"}, "spec": {"clusterIP": "None"}}
-    snapshot = snapshot_from_objects([], pods, [cluster], [pooler], [service, headless])
-    expected = PostgresInfo("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
-    assert snapshot.postgres == (expected,)
-    assert snapshot.poolers == (PoolerInfo("postgres", "main-db-pooler", "main-db", "rw"),)
-    assert snapshot.services == (ServiceInfo("postgres", "main-db-rw", "10.43.0.9", (5432,)),)
-    assert [pod.name for pod in snapshot.pods_of_pooler(snapshot.poolers_of(expected)[0])] == ["main-db-pooler-a"]
-    assert snapshot.pod("postgres", "main-db-1") == PodInfo("postgres", "main-db-1", "w1", labels=labels)
+    snapshot = snapshot_of({"Pod": pods, "Cluster": [cluster], "Pooler": [pooler], "Service": [service, headless]})
+    (database,) = snapshot.databases
+    assert snapshot.instances(database) == ["main-db-1", "main-db-2"]
+    assert [(found.name, found.role) for found in snapshot.poolers_of(database)] == [("main-db-pooler", "rw")]
+    assert {found.name: found.cluster_ports for found in snapshot.services} == {"headless": [], "main-db-rw": [5432]}
+    primary = find_primary("", None, snapshot)
+    assert (primary.name, primary.node, primary.labels) == ("main-db-1", "w1", labels)
+    fault = {"fault": "delete-pod", "on": {"pod": "pooler", "which": "all"}}
+    scenario = Scenario.model_validate({"title": "t", "probes": [{"kind": "tcp", "address": "a:1"}], "faults": [fault]})
+    (injection,) = resolve_scenario("mine", scenario, snapshot).injections
+    assert injection.target == "postgres/main-db-pooler-a"
 
 
 def test_cluster_in_failover_has_no_primary() -> None:
     status = {"currentPrimary": "main-db-1", "targetPrimary": "pending"}
     cluster = {"metadata": {"namespace": "postgres", "name": "main-db"}, "status": status}
-    assert snapshot_from_objects([], [], [cluster]).postgres[0].primary == ""
+    assert snapshot_of({"Cluster": [cluster]}).postgres[0].primary == ""
 
 
 def test_api_addresses_come_from_endpoint_slices() -> None:
@@ -98,7 +111,7 @@ def test_api_addresses_come_from_endpoint_slices() -> None:
             "endpoints": [{"addresses": ["10.42.0.3"]}],
         },
     ]
-    assert snapshot_from_objects([], [], endpoint_slices=slices).api == ("10.0.0.3:7443", "[fd00::2]:7443")
+    assert snapshot_of({"EndpointSlice": slices}).api == ("10.0.0.3:7443", "[fd00::2]:7443")
 
 
 _JSON: st.SearchStrategy[Any] = st.recursive(
@@ -119,8 +132,8 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "status", "ports", "endpoints"]), _JSON))
 def test_malformed_objects_are_tolerated(malformed: dict[str, Any]) -> None:
-    objects = [malformed]
-    snapshot_from_objects(objects, objects, objects, objects, objects, objects)
+    snapshot = snapshot_of({view.resource.kind: [malformed] for view in ALL_VIEWS})
+    assert (snapshot.api, snapshot.routes()) == ((), [])
 
 
 def test_ports_come_from_the_arguments_of_k3s() -> None:
@@ -130,5 +143,17 @@ def test_ports_come_from_the_arguments_of_k3s() -> None:
         "annotations": {"k3s.io/node-args": '["server","--https-listen-port","7443","--lb-server-port","7444"]'},
     }
     node = {"metadata": metadata, "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.2"}]}}
-    cluster = snapshot_from_objects(nodes=[node], pods=[])
+    cluster = snapshot_of({"Node": [node]})
     assert (cluster.api, cluster.nodes[0].client_port) == (("10.0.0.2:7443",), 7444)
+
+
+def test_a_malformed_value_costs_only_itself() -> None:
+    document = _node("w1", "10.0.0.3", unschedulable=[], taints=[7, {"key": "a", "timeAdded": "never"}])
+    document["metadata"]["labels"] = {"odd": None, "zone": "fsn1"}
+    node = NodeView.of(document)
+    assert (node.ready, node.cordoned, node.labels, node.taints) == (
+        True,
+        False,
+        {"zone": "fsn1"},
+        (NodeTaint(key="a"),),
+    )

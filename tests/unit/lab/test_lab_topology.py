@@ -72,16 +72,15 @@ def test_two_labs_share_no_names() -> None:
 
 
 def test_resource_limits_apply_only_to_nodes() -> None:
-    lab = plan_topology(LabSpec(memory=2, disk=6), SUBNET)
+    lab = plan_topology(LabSpec(disk=6), SUBNET)
     later = extra_container(lab, ContainerRole.SERVER, "later", "10.211.7.200", "k", {})
     for container in (*lab.containers, later):
-        bounds = (2 * 2**30, 6) if container.role.is_node else (0, 0)
-        assert (container.memory, container.disk) == bounds
+        assert container.disk == (6 if container.role.is_node else 0)
         assert any("b 7:" in rule for rule in container.devices) is container.role.is_node
     assert not any("b 7:" in rule for node in plan_topology(LabSpec(), SUBNET).nodes for rule in node.devices)
 
 
-@pytest.mark.parametrize("bounds", [{"memory": -1}, {"disk": -1}, {"disk": 2**20}])
+@pytest.mark.parametrize("bounds", [{"disk": -1}, {"disk": 2**20}])
 def test_invalid_resource_limits_are_rejected(bounds: dict[str, int]) -> None:
     with pytest.raises(UsageError, match="GiB"):
         LabSpec(**bounds)  # type: ignore[arg-type]

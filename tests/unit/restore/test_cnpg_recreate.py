@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.cnpg import PostgresCluster, volume_bytes
+from drkit.cluster.cnpg import volume_bytes
+from drkit.common.values import Ref
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
@@ -29,7 +30,7 @@ from drkit.sources.postgres.restore.cnpg_spec import (
 
 Object = dict[str, Any]
 
-CLUSTER = PostgresCluster("postgres", "main-db")
+CLUSTER = Ref("postgres", "main-db")
 OWNER = {
     "apiVersion": "postgresql.cnpg.io/v1",
     "kind": "Cluster",

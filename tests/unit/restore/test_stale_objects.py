@@ -12,10 +12,10 @@ import pytest
 
 from drkit.cluster.kube.api import Object, Resource, perform_operation
 from drkit.cluster.kube.client import connect
+from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.errors import RestoreFailed
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
-from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Object
+from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.sources.objects.restore import suspend_workloads
 from drkit.sources.objects.restore.suspend_workloads import (
     DatabaseReferences,
@@ -90,7 +91,7 @@ def test_restarted_workload_is_suspended_again_with_its_original_state(obj: Obje
 
 @given(workloads(), st.one_of(st.text(max_size=20), st.just("[" * 100_000), st.just('{"replicas": true}')))
 def test_malformed_annotation_is_ignored(obj: Object, text: str) -> None:
-    obj["metadata"]["annotations"] = {suspend_workloads.SUSPENDED_ANNOTATION: text}
+    obj["metadata"]["annotations"] = {SUSPENDED_ANNOTATION: text}
     assert suspend_workloads.resume_patch(obj) is None
     suspended = suspend_workloads.suspend(obj)
     assert suspend_workloads.resume_patch(suspended) is not None
@@ -155,7 +156,7 @@ def test_owned_replica_set_is_scaled_down_and_loses_the_copied_annotation() -> N
     assert suspend_workloads.scale_to_zero_patch(replica_set) is None
     assert suspend_workloads.unannotate_patch(replica_set) is None
     replica_set["metadata"]["annotations"] = {
-        suspend_workloads.SUSPENDED_ANNOTATION: "{}",
+        SUSPENDED_ANNOTATION: "{}",
         "deployment.kubernetes.io/revision": "1",
     }
     patched = apply_merge_patch(replica_set, suspend_workloads.unannotate_patch(replica_set))

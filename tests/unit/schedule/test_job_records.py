@@ -235,7 +235,7 @@ def test_any_output_is_summarized_in_one_line(kind: str, status: int, printed: b
 def test_failed_drill_summary_includes_the_first_reason() -> None:
     """The full report is hard to reach when the drill runs in a pod."""
     verdicts = [
-        {"scenario": "a", "outcome": "kept", "reasons": []},
+        {"scenario": "a", "outcome": "passed", "reasons": []},
         {"scenario": "b", "outcome": "exceeded", "reasons": ["down for 9 s", "and more"]},
     ]
     not_run = [{"scenario": "c", "reason": "not allowed"}]

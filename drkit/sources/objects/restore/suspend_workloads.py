@@ -18,9 +18,9 @@ from typing import Any, Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import is_finished_job
+from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.sources.volumes.volume_claims import Claim
 
-SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"
 _NO_NODE_LABEL: Final = "drkit.dev/suspended"
 """A label that no node has, so a DaemonSet that selects it runs nowhere."""
 _SCALABLE_KINDS: Final = frozenset({"Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"})

@@ -16,11 +16,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from drkit.cluster.cnpg import CONTAINER, PostgresCluster
+from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
 from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -53,9 +54,7 @@ union select collname::text from pg_collation where collversion <> pg_collation_
   and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass)"""
 
 
-def create_or_clone(
-    api: KubeClient, call: StepCall, cluster: PostgresCluster, replacement: ReplacementCluster | None
-) -> bool:
+def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: ReplacementCluster | None) -> bool:
     """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
     restore_id = call.context.restore_id
     physical = GlobalsDetails.of(call.source).physical if call.step.source else None
@@ -88,7 +87,7 @@ def create_or_clone(
     return source == _EXTERNAL_CLUSTER
 
 
-def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluster) -> ReplacementCluster:
+def cloning_replacement(cluster: Ref, replacement: ReplacementCluster) -> ReplacementCluster:
     """Return the replacement with ``bootstrap.pg_basebackup`` instead of ``initdb``."""
     spec = replacement.cluster["spec"]
     secret_names = _certificate_secrets(cluster, spec)
@@ -109,11 +108,11 @@ def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluste
     return replace(replacement, cluster={**replacement.cluster, "spec": spec})
 
 
-def _donor_name(cluster: PostgresCluster) -> str:
+def _donor_name(cluster: Ref) -> str:
     return f"{cluster.name}-recovered"
 
 
-def _certificate_secrets(cluster: PostgresCluster, spec: Object) -> dict[str, str]:
+def _certificate_secrets(cluster: Ref, spec: Object) -> dict[str, str]:
     suffixes = {"serverTLS": "server", "serverCA": "ca", "clientCA": "ca", "replicationTLS": "replication"}
     return {
         f"{key}Secret": fields.text(spec, "certificates", f"{key}Secret") or f"{cluster.name}-{suffix}"
@@ -121,12 +120,12 @@ def _certificate_secrets(cluster: PostgresCluster, spec: Object) -> dict[str, st
     }
 
 
-def _donor_paths(cluster: PostgresCluster) -> list[str]:
+def _donor_paths(cluster: Ref) -> list[str]:
     groups = {"pods": "api/v1", "services": "api/v1", "networkpolicies": "apis/networking.k8s.io/v1"}
     return [f"/{group}/namespaces/{cluster.namespace}/{kind}/{_donor_name(cluster)}" for kind, group in groups.items()]
 
 
-def _donor_objects(cluster: PostgresCluster, spec: Object, image: str) -> list[Object]:
+def _donor_objects(cluster: Ref, spec: Object, image: str) -> list[Object]:
     labels, secret_names = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
     user, group = spec.get("postgresUID", _DEFAULT_UID_AND_GID), spec.get("postgresGID", _DEFAULT_UID_AND_GID)
     keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
@@ -162,13 +161,13 @@ def _donor_objects(cluster: PostgresCluster, spec: Object, image: str) -> list[O
     return [{"apiVersion": version, "kind": kind, "metadata": metadata, "spec": body} for version, kind, body in specs]
 
 
-def _remove_donor(api: KubeClient, cluster: PostgresCluster) -> None:
+def _remove_donor(api: KubeClient, cluster: Ref) -> None:
     for path in _donor_paths(cluster):
         if fields.text(get_if_exists(api, path), "metadata", "labels", "drkit.dev/recovered"):
             api.delete(path, grace=0)
 
 
-def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physical: Mapping[str, str]) -> None:
+def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: Mapping[str, str]) -> None:
     """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
     _remove_donor(api, cluster)
     paths, name = _donor_paths(cluster), _donor_name(cluster)
@@ -190,7 +189,7 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
     _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
 
 
-def _upload_files(api: KubeClient, cluster: PostgresCluster, physical: Mapping[str, str]) -> None:
+def _upload_files(api: KubeClient, cluster: Ref, physical: Mapping[str, str]) -> None:
     file = Path(physical["file"])
     script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
     with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:

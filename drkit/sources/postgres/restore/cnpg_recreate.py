@@ -19,10 +19,11 @@ from typing import Any
 from urllib.parse import quote
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster, PostgresInstance
+from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
@@ -36,7 +37,7 @@ _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replicat
 
 
 def remove_old_cluster(
-    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, dict[str, Any]], restore_id: str
+    api: KubeApi, cluster: Ref, databases: Mapping[str, dict[str, Any]], restore_id: str
 ) -> tuple[str, ...]:
     """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 
@@ -77,7 +78,7 @@ def remove_old_cluster(
 
 def create_cluster(
     api: KubeApi,
-    cluster: PostgresCluster,
+    cluster: Ref,
     restore_id: str,
     replacement: ReplacementCluster | None = None,
     *,
@@ -106,7 +107,7 @@ def create_cluster(
     return wait_for(str(cluster), find_primary, seconds=seconds, error=RestoreFailed, hint=hint)
 
 
-def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacement: ReplacementCluster | None) -> str:
+def _try_apply(api: KubeApi, cluster: Ref, restore_id: str, replacement: ReplacementCluster | None) -> str:
     """Create the Cluster unless it exists. Return the reason of a transient failure, or an empty string."""
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
     existing = get_if_exists(api, path)
@@ -129,7 +130,7 @@ def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacem
     return ""
 
 
-def _list_in_namespace(api: KubeApi, kind: Resource, cluster: PostgresCluster) -> Sequence[Object]:
+def _list_in_namespace(api: KubeApi, kind: Resource, cluster: Ref) -> Sequence[Object]:
     return list_items(api, f"/api/v1/namespaces/{quote(cluster.namespace, safe='')}/{kind.plural}")
 
 
@@ -143,14 +144,12 @@ class ClusterDependents:
     volumes: Sequence[Object]
 
 
-def record_path(cluster: PostgresCluster) -> str:
+def record_path(cluster: Ref) -> str:
     """Return the API path of the ConfigMap that records a Cluster's replacement."""
     return CONFIG_MAPS.object_path(cluster.namespace, f"drkit-recreated-{cluster.name}")
 
 
-def build_record(
-    cluster: PostgresCluster, replacement: ReplacementCluster, restore_id: str, volumes: Iterable[str] = ()
-) -> Object:
+def build_record(cluster: Ref, replacement: ReplacementCluster, restore_id: str, volumes: Iterable[str] = ()) -> Object:
     """Return the ConfigMap that records a Cluster's replacement and the volumes to delete.
 
     The volumes could not be identified once their claims are deleted.
@@ -173,7 +172,7 @@ def build_record(
     }
 
 
-def read_replacement(api: KubeApi, cluster: PostgresCluster, restore_id: str) -> ReplacementCluster | None:
+def read_replacement(api: KubeApi, cluster: Ref, restore_id: str) -> ReplacementCluster | None:
     """Return the replacement that ``remove_old_cluster`` recorded during this restore, if any."""
     return recorded_replacement(get_if_exists(api, record_path(cluster)), restore_id)
 
@@ -201,7 +200,7 @@ def is_created_by(obj: Object, restore_id: str) -> bool:
 
 
 def find_dependents(
-    cluster: PostgresCluster,
+    cluster: Ref,
     existing: Object | None,
     secrets: Iterable[Object],
     pods: Iterable[Object],
@@ -229,7 +228,7 @@ def find_dependents(
     )
 
 
-def find_cluster_claims(cluster: PostgresCluster, all_claims: Iterable[Object]) -> set[Claim]:
+def find_cluster_claims(cluster: Ref, all_claims: Iterable[Object]) -> set[Claim]:
     """Return the namespace and name of each claim that belongs to the cluster."""
     return {
         (cluster.namespace, claim["metadata"]["name"])
@@ -239,21 +238,21 @@ def find_cluster_claims(cluster: PostgresCluster, all_claims: Iterable[Object]) 
     }
 
 
-def _has_cluster_label(obj: Object, cluster: PostgresCluster) -> bool:
+def _has_cluster_label(obj: Object, cluster: Ref) -> bool:
     return fields.labels(obj).get(CLUSTER_LABEL) == cluster.name
 
 
-def _is_instance(pod: Object, cluster: PostgresCluster) -> bool:
+def _is_instance(pod: Object, cluster: Ref) -> bool:
     return _has_cluster_label(pod, cluster) and fields.labels(pod).get(_POD_ROLE_LABEL) != "pooler"
 
 
-def _is_owner(reference: Mapping[str, Any], cluster: PostgresCluster) -> bool:
+def _is_owner(reference: Mapping[str, Any], cluster: Ref) -> bool:
     # Compare names, because the Cluster with this uid may be deleted. An owner is always in the same namespace.
     group = str(reference.get("apiVersion", "")).partition("/")[0]
     return (group, reference.get("kind"), reference.get("name")) == (CLUSTERS.group, CLUSTERS.kind, cluster.name)
 
 
-def _is_owned_by(obj: Object, cluster: PostgresCluster) -> bool:
+def _is_owned_by(obj: Object, cluster: Ref) -> bool:
     return any(_is_owner(reference, cluster) for reference in obj["metadata"].get("ownerReferences") or [])
 
 
@@ -278,7 +277,7 @@ def _claim_ref(volume: Object) -> Claim:
 
 
 def plan_removal(
-    cluster: PostgresCluster,
+    cluster: Ref,
     existing: Object | None,
     dependents: ClusterDependents,
     replacement: ReplacementCluster,
@@ -297,7 +296,7 @@ def plan_removal(
     ]
 
 
-def _orphan_secrets(cluster: PostgresCluster, secrets: Iterable[Object]) -> Iterator[Operation]:
+def _orphan_secrets(cluster: Ref, secrets: Iterable[Object]) -> Iterator[Operation]:
     for secret in secrets:
         owners = secret["metadata"].get("ownerReferences") or []
         others = [owner for owner in owners if not _is_owner(owner, cluster)]

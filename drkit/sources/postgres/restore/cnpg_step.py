@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api_errors import DENIALS
 from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
@@ -75,7 +74,7 @@ class RecreateCluster(Step):
         if reason and not call.is_retry and may_omit_data(call, refused=True):
             return self._omit(call, f"its CRD or namespace was refused: {reason}")
         try:
-            cloned = create_or_clone(api, call, PostgresCluster(*self.cluster), replacement)
+            cloned = create_or_clone(api, call, Ref(*self.cluster), replacement)
         except (KubeRefused, RestoreFailed) as error:
             if error.transient:
                 raise

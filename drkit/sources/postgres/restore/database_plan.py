@@ -8,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import gettempdir
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.common.config.sections import DsnDatabase
@@ -259,7 +258,7 @@ def _find_table_destination(context: RestoreContext, source: str) -> RestoreDest
     is_cnpg = source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
     if not to and is_cnpg and (api := connect_cluster(config.cluster)):
         _, namespace, cluster, database = source.split("/", 3)
-        return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION_NAME)
+        return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
     entries = context.target.databases if to else config.databases
     by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}
     name = match_database(source, list(by_name)) if to else source.partition("/")[2]

@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import Any, ClassVar
 
-from drkit.cluster.cnpg import PostgresCluster
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
@@ -59,7 +58,7 @@ class _ServerStep(Step):
         if self.cluster is None:
             return call.context.shared(_external_databases)[database]
         session = application_name(call.context.restore_id)
-        return PrimaryDestination(admin_api(call), PostgresCluster(*self.cluster), database, session)
+        return PrimaryDestination(admin_api(call), Ref(*self.cluster), database, session)
 
 
 class CreateRoles(_ServerStep):

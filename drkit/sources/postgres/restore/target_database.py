@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.cluster.sql.connection import Login
 from drkit.cluster.sql.sql_session import (
@@ -25,6 +25,7 @@ from drkit.cluster.sql.sql_session import (
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.sources.postgres import extensions, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
@@ -299,7 +300,7 @@ class PrimaryDestination:
     """A database on the current primary of a CloudNativePG cluster."""
 
     kube: KubeClient
-    cluster: PostgresCluster
+    cluster: Ref
     database: str
     application: str
     """The ``application_name`` of the sessions."""

@@ -30,6 +30,7 @@ from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Database, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
+from drkit.common.values import Ref
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import read_dsn
@@ -96,7 +97,7 @@ def configured_streams(config: Config) -> list[WalStream]:
 @contextmanager
 def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) -> Iterator[WalPrimary]:
     """Yield the primary of the Cluster ``NAMESPACE/NAME``. Its connections are closed when it is replaced."""
-    cluster = cnpg.PostgresCluster(*name.split("/"))
+    cluster = Ref(*name.split("/"))
     if kube is None:
         raise ConfigurationError(f"{name}: cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}")
     with state.workspace(state.state_dir() / "certificates") as directory:
@@ -128,9 +129,7 @@ def free_wal_bytes(pod: PodDatabase) -> int | None:
         return None
 
 
-def _write_certificates(
-    kube: KubeClient, cluster: cnpg.PostgresCluster, manifest: Object, directory: Path
-) -> dict[str, str]:
+def _write_certificates(kube: KubeClient, cluster: Ref, manifest: Object, directory: Path) -> dict[str, str]:
     files = {}
     for option, field, suffix, key in (
         ("sslrootcert", "serverCASecret", "ca", "ca.crt"),

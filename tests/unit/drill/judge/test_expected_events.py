@@ -129,10 +129,8 @@ def test_event_observed_late_uses_cluster_timestamp() -> None:
         ("0.900", "2026-11-22T02:45:26Z"),
         ("12.000", "2026-11-22T02:45:10Z"),
         ("12.000", "2026-11-22T02:45:28Z"),
-        ("12.000", "yesterday"),
-        ("soon", ""),
     ],
-    ids=["seen at once", "before it can have happened", "after it was seen", "no time", "no number"],
+    ids=["seen at once", "before it can have happened", "after it was seen"],
 )
 def test_observation_time_is_used_if_precise_or_timestamp_is_implausible(within: str, stamp: str) -> None:
     drill = page_drill()

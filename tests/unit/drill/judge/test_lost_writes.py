@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows, ProbeResult
+from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import list_requirements
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
@@ -109,8 +109,8 @@ def test_duplicate_rows_are_noted() -> None:
     drill = _write_drill()
     stored = ranges(sorted(drill.acknowledged(WRITE)))
     drill.rows = [
-        InstanceRows(43.0, WRITE, FIRST, "primary", stored, {"7": 1}),
-        InstanceRows(43.0, WRITE, SECOND, "replica", stored, {"8": 2}),
+        InstanceRows(43.0, WRITE, FIRST, "primary", stored, {7: 1}),
+        InstanceRows(43.0, WRITE, SECOND, "replica", stored, {8: 2}),
     ]
     verdict = judge_record(drill.entries())
     assert (verdict.outcome, verdict.ledgers[0].duplicated) == (PASSED, (8,))
@@ -201,18 +201,12 @@ def test_lagging_replica_does_not_prove_loss_while_primary_is_unreachable() -> N
 
 
 def test_report_does_not_rule_out_loss_without_a_primary() -> None:
-    drill = RecordBuilder(lasts=20, after=10).probe(WRITE, SQL_WRITE)
+    drill = RecordBuilder(duration=20, after=10).probe(WRITE, SQL_WRITE)
     drill.instance(FIRST, "replica", missing=[3]).instance(SECOND, "replica", missing=[3])
     verdict = judge_record(drill.entries())
     assert verdict.ledgers[0].unchecked == ("primary",)
     assert "none known to be lost" in verdict_text.describe_ledger(verdict.ledgers[0])
     assert "lost" not in verdict_text.verdict_headline(verdict)
-
-
-def test_duplicate_write_without_timeline_invalidates_run() -> None:
-    entries = _write_drill().entries()
-    twice = next(entry for entry in entries if isinstance(entry, ProbeResult) and entry.probe == WRITE)
-    assert judge_record([*entries, replace(twice, timeline=None)]).outcome == INVALID
 
 
 def test_invalid_run_with_lost_writes_does_not_count_as_measurement() -> None:

@@ -131,12 +131,12 @@ def test_outage_ended_by_revert_is_not_attributed_to_failover() -> None:
 def test_revert_of_instant_fault_does_not_explain_recovery() -> None:
     """Reverting a pod deletion does not bring the pod back."""
     drill = page_drill()
-    drill.lasts = 2.0
+    drill.duration = 2.0
     before = _parts(drill, HTTP)
     begin, *others = drill.entries()
     assert isinstance(begin, BeginEntry)
-    injections = [{**injection, "lasts": 0.0} for injection in begin.drill["injections"]]
-    series = judge_record([replace(begin, drill={**begin.drill, "injections": injections}), *others]).series
+    injections = [injection.replace(duration=0.0) for injection in begin.drill.injections]
+    series = judge_record([replace(begin, drill=begin.drill.replace(injections=injections)), *others]).series
     assert before == [(OTHER, 1.5), (RECONNECTION, 8.5)]
     assert [part.name for part in series[1].outages[0].parts] == [OTHER]
 

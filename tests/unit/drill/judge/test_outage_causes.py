@@ -35,7 +35,7 @@ def seconds(parts: tuple[OutagePart, ...]) -> list[tuple[str, float]]:
 def node_lost(workload: str = "blog/web") -> RecordBuilder:
     """Return a drill in which a pod of a workload is ready on another node after 60.5 s."""
     owner = f"Deployment/{workload.partition('/')[2]}"
-    drill = RecordBuilder(lasts=90).event(50, record.NODE_NOT_READY, WORKER)
+    drill = RecordBuilder(duration=90).event(50, record.NODE_NOT_READY, WORKER)
     drill.event(50, record.POD_NOT_READY, f"{workload}-a", node=WORKER, owner=owner)
     drill.event(59, record.POD_CREATED, f"{workload}-b", node="k3s-w2", owner=owner)
     return drill.event(60.5, record.POD_READY, f"{workload}-b", node="k3s-w2", owner=owner)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -219,6 +218,6 @@ def test_skipped_requests_affect_only_the_error_margin(run: str, needed: int) ->
     requests, skipped = _session(run, 0.1)
     plain, detected = find_outages(requests, pace(needed)), find_outages(requests, pace(needed), skipped)
     assert plain == [
-        replace(after, error=before.error, unobserved=0.0) for before, after in zip(plain, detected, strict=True)
+        after.replace(error=before.error, unobserved=0.0) for before, after in zip(plain, detected, strict=True)
     ]
     assert all(before.error <= after.error for before, after in zip(plain, detected, strict=True))

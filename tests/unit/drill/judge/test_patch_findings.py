@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.record import PATCHES_CHECKED
+from drkit.drill.record import PatchSurvival, RecordEntry
 from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
@@ -14,20 +16,23 @@ from tests.support.drill.record_edits import has_note, has_reason, page_drill
 LOST = "Deployment kube-system/coredns (spec.replicas)"
 
 
+def _record(**result: Any) -> list[RecordEntry]:
+    return [*page_drill().requiring(PATCHES_KEPT).entries(), PatchSurvival(40.0, **result)]
+
+
 @pytest.mark.parametrize(
     ("details", "outcome", "message"),
     [
-        ({"declared": "2", "before": "2"}, PASSED, ""),
-        ({"declared": "2", "before": "2", "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
-        ({"declared": "2", "before": "2", "message": "the API is away"}, INVALID, "the API is away"),
-        ({"declared": "two"}, PASSED, ""),
+        ({"declared": 2, "before": 2}, PASSED, ""),
+        ({"declared": 2, "before": 2, "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
+        ({"declared": 2, "before": 2, "error": "the API is away"}, INVALID, "the API is away"),
     ],
 )
 def test_lost_patch_fails_drill_and_failed_check_invalidates_it(
-    details: dict[str, str], outcome: str, message: str
+    details: dict[str, Any], outcome: str, message: str
 ) -> None:
-    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", **details)
-    verdict = judge_record(drill.entries())
+    drill = _record(**details)
+    verdict = judge_record(drill)
     assert verdict.outcome == outcome
     assert not message or has_reason(verdict, message)
     (requirement,) = (
@@ -44,7 +49,7 @@ def test_missing_patch_check_invalidates_run() -> None:
 
 
 def test_previously_missing_or_undeclared_patches_are_noted() -> None:
-    partial = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="3", before="1")
-    assert has_note(judge_record(partial.entries()), "2 of 3 declared patches were missing before the drill")
-    none = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="0", before="0")
-    assert has_note(judge_record(none.entries()), "no patches are declared")
+    partial = _record(declared=3, before=1)
+    assert has_note(judge_record(partial), "2 of 3 declared patches were missing before the drill")
+    none = _record(declared=0, before=0)
+    assert has_note(judge_record(none), "no patches are declared")

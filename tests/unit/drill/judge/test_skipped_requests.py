@@ -24,7 +24,7 @@ def _busy_session_entries(latency: float = LATENCY, skipped: int = 2, delay: flo
             return SkippedRequest(entry.due + delay, entry.probe, entry.number, entry.due, entry.number - 1)
         return replace(entry, at=entry.due + latency)
 
-    builder = RecordBuilder(lasts=20, after=10).probe(PAGE, HTTP, every=0.5, timeout=2.0, session=True)
+    builder = RecordBuilder(duration=20, after=10).probe(PAGE, HTTP, every=0.5, timeout=2.0, session=True)
     return [_change(entry) for entry in builder.entries()]
 
 
@@ -59,19 +59,7 @@ def test_request_neither_sent_nor_skipped_invalidates_run() -> None:
     assert has_reason(verdict, "1 request of page (session) never sent, starting at number 31")
 
 
-def test_request_both_sent_and_skipped_invalidates_run() -> None:
-    verdict = judge_record([*_busy_session_entries(), SkippedRequest(15.0, PAGE, 30, 15.0, 29)])
-    assert verdict.outcome == INVALID
-    assert has_reason(verdict, "1 request of page (session) recorded twice")
-
-
 def test_late_skip_counts_as_prober_lateness() -> None:
     verdict = judge_record(_busy_session_entries(delay=0.02))
     assert verdict.outcome == INVALID
     assert has_reason(verdict, "the prober was late: 1 % of the requests of page (session) were sent 20.0 ms late")
-
-
-@pytest.mark.parametrize("damage", [{"due": float("nan")}, {"due": "soon"}, {"number": 1.5}, {"at": None}], ids=str)
-def test_malformed_skip_entry_is_rejected(damage: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match=r"entry|time"):
-        judge_record([*_busy_session_entries(), replace(SkippedRequest(15.0, PAGE, 31, 15.5, 30), **damage)])  # type: ignore[arg-type]

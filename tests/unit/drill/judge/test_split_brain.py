@@ -140,8 +140,8 @@ def test_split_brain_is_detected_across_probes() -> None:
     )
 
     def use_same_cluster(begin: BeginEntry) -> BeginEntry:
-        probes = [{**probe, "options": {"cluster": "postgres/main-db"}} for probe in begin.drill["probes"]]
-        return replace(begin, drill={**begin.drill, "probes": probes, "hold": [ONE_PRIMARY]})
+        probes = [probe.replace(options={"cluster": "postgres/main-db"}) for probe in begin.drill.probes]
+        return replace(begin, drill=begin.drill.replace(probes=probes, invariants=(ONE_PRIMARY,)))
 
     verdict = judge_record(edit_entries(entries, BeginEntry, use_same_cluster))
     assert verdict.outcome == EXCEEDED

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import pytest
 
@@ -28,7 +28,7 @@ from drkit.drill.record import (
     SteadyStateCheck,
 )
 from drkit.drill.report.verdict_text import render_verdict_summary
-from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE
+from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, Injection
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.support.drill.record_edits import (
     delay_requests,
@@ -41,7 +41,7 @@ from tests.support.drill.record_edits import (
 )
 
 
-def _set_initial_steady_state(entries: list[RecordEntry], *, holds: bool | None) -> list[RecordEntry]:
+def _set_initial_steady_state(entries: list[RecordEntry], *, healthy: bool | None) -> list[RecordEntry]:
     """Set the result of the steady-state check before the fault. None removes the entry."""
     return edit_entries(
         entries,
@@ -50,8 +50,8 @@ def _set_initial_steady_state(entries: list[RecordEntry], *, holds: bool | None)
             entry
             if entry.when != BEFORE
             else None
-            if holds is None
-            else replace(entry, holds=holds, message="w2 is down")
+            if healthy is None
+            else replace(entry, healthy=healthy, message="w2 is down")
         ),
     )
 
@@ -130,12 +130,12 @@ def test_worse_of_two_end_entries_is_used() -> None:
 
 
 def test_failed_steady_state_check_invalidates_run() -> None:
-    verdict = judge_record(_set_initial_steady_state(page_drill().entries(), holds=False))
+    verdict = judge_record(_set_initial_steady_state(page_drill().entries(), healthy=False))
     assert verdict.reasons == ("the steady state did not hold before the fault: w2 is down",)
 
 
 def test_any_early_failure_invalidates_run_without_steady_state_entry() -> None:
-    entries = _set_initial_steady_state(page_drill().entries(), holds=None)
+    entries = _set_initial_steady_state(page_drill().entries(), healthy=None)
     assert judge_record(entries).outcome == PASSED
     verdict = judge_record(fail_requests(entries, 0))
     assert verdict.outcome == INVALID
@@ -201,8 +201,8 @@ def test_every_fault_must_be_confirmed() -> None:
     drill = page_drill()
     begin, *others = drill.entries()
     assert isinstance(begin, BeginEntry)
-    injections = (*begin.drill["injections"], {"fault": "drain", "target": "k3s-w2", "after": 3.0, "lasts": 1.0})
-    entries = [replace(begin, drill={**begin.drill, "injections": injections}), *others]
+    injections = (*begin.drill.injections, Injection(fault="drain", target="k3s-w2", after=3.0, duration=1.0))
+    entries = [replace(begin, drill=begin.drill.replace(injections=injections)), *others]
     second = [FaultPhase(drill.fault_at + 3, 1, SENT), FaultPhase(drill.fault_at + 5, 1, REVERTED)]
     assert judge_record([*entries, *second]).reasons == ("drain of k3s-w2 was sent and never confirmed",)
     verdict = judge_record([*entries, *second, FaultPhase(drill.fault_at + 4, 1, CONFIRMED)])
@@ -242,8 +242,8 @@ def test_control_probe_slower_than_its_interval_is_noted(seconds: float, busy: b
 def test_drill_can_override_control_probe() -> None:
     begin, *others = page_drill().entries()
     assert isinstance(begin, BeginEntry)
-    custom_control = {**asdict(CONTROL_PROBE), "every": 0.4}
-    entries = [replace(begin, drill={**begin.drill, "probes": [custom_control, *begin.drill["probes"]]}), *others]
+    custom_control = CONTROL_PROBE.replace(every=0.4)
+    entries = [replace(begin, drill=begin.drill.replace(probes=[custom_control, *begin.drill.probes])), *others]
     assert [(series.probe, series.every) for series in judge_record(entries).series] == [("page", 0.5), (CONTROL, 0.4)]
     assert [(series.probe, series.every) for series in judge_record([begin, *others]).series] == [
         ("page", 0.5),
@@ -305,12 +305,6 @@ def test_requests_in_flight_at_the_end_are_not_missing() -> None:
     )
 
 
-def test_duplicate_response_is_reported() -> None:
-    entries = page_drill().entries()
-    (duplicate,) = [request for request in page_drill().requests if request.number == 40]
-    assert has_reason(judge_record([*entries, replace(duplicate, at=duplicate.at + 0.1)]), "recorded twice")
-
-
 def test_probe_must_run_until_revert() -> None:
     entries = page_drill().entries()  # reverted at 32 s; a request is due every 0.5 s and takes up to 1 s
     assert has_reason(
@@ -340,12 +334,6 @@ def test_probe_without_requests_invalidates_run(probe: str) -> None:
     )
 
 
-def test_requests_of_unknown_probe_are_noted_and_ignored() -> None:
-    (request, *_) = page_drill().requests
-    verdict = judge_record([*page_drill().entries(), replace(request, probe="other", outcome="failed")])
-    assert (verdict.outcome, verdict.notes) == (PASSED, ("ignored requests of other: not part of this drill",))
-
-
 @pytest.mark.parametrize(("cpu", "expected"), [(21.0, False), (22.0, True)])
 def test_prober_cpu_above_half_a_core_is_noted(cpu: float, expected: bool) -> None:
     verdict = judge_record(
@@ -368,7 +356,7 @@ def test_invalid_run_also_reports_exceeded_windows() -> None:
 
 def test_drill_on_an_unhealthy_cluster_reports_only_that_and_a_next_step() -> None:
     entries = edit_entries(page_drill(20).entries(), FaultPhase, lambda _: None)
-    verdict = judge_record(_set_initial_steady_state(entries, holds=False))
+    verdict = judge_record(_set_initial_steady_state(entries, healthy=False))
     lines = render_verdict_summary(verdict)
     assert lines[0] == "invalid: the cluster was unhealthy before the drill, so no fault was injected: w2 is down"
     assert any(series.outages for series in verdict.series)

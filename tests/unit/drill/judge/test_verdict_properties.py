@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import Any
+from datetime import UTC, datetime
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drkit.drill import record
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, RecordEntry, SkippedRequest
-from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE
+from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE, Probe
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
 from tests.support.drill.record_edits import fail_requests
@@ -39,7 +39,7 @@ _TIMED_EVENTS = st.lists(
 def _build_drill(outages: list[tuple[int, int]], events: list[tuple[int, str, str]], window: float) -> RecordBuilder:
     periods = [(begin / 2, seconds / 2) for begin, seconds in outages]
     drill = (
-        RecordBuilder(lasts=15, after=10)
+        RecordBuilder(duration=15, after=10)
         .probe("page", HTTP, every=0.5, window=window, outages=periods, session=True)
         .probe("write", SQL_WRITE, every=0.5, window=window, outages=periods)
         .requiring(NOTHING_LOST, ONE_PRIMARY)
@@ -84,11 +84,11 @@ def _with_windows(entries: list[RecordEntry], window: float) -> list[RecordEntry
     begin = entries[0]
     assert isinstance(begin, BeginEntry)
 
-    def _widened(probe: dict[str, Any]) -> dict[str, Any]:
-        return probe if probe["window"] is None else {**probe, "window": window}
+    def _widened(probe: Probe) -> Probe:
+        return probe if probe.window is None else probe.replace(window=window)
 
     return [
-        replace(begin, drill={**begin.drill, "probes": [_widened(probe) for probe in begin.drill["probes"]]}),
+        replace(begin, drill=begin.drill.replace(probes=tuple(map(_widened, begin.drill.probes)))),
         *entries[1:],
     ]
 
@@ -114,7 +114,7 @@ def test_parts_cover_outage_without_gaps(drill: RecordBuilder) -> None:
         for outage in series.outages:
             at = outage.first_failure
             for part in outage.parts:
-                assert part.began == at
+                assert part.started == at
                 assert part.ended > at
                 at = part.ended
             assert abs(sum(part.seconds for part in outage.parts) - outage.seconds) < 1e-6
@@ -157,9 +157,13 @@ def test_reasons_match_outcome_and_requests_are_counted_once(drill: RecordBuilde
     assert all(series.failed + series.unknown <= series.sent for series in verdict.series)
 
 
-@given(st.lists(st.sampled_from(_EVENTS), max_size=4), st.text(max_size=20), st.text(max_size=20))
-def test_arbitrary_text_in_cluster_events_is_tolerated(kinds: list[str], text: str, stamp: str) -> None:
+@given(
+    st.lists(st.sampled_from(_EVENTS), max_size=4),
+    st.text(max_size=20),
+    st.none() | st.datetimes(timezones=st.just(UTC)),
+)
+def test_arbitrary_text_in_cluster_events_is_tolerated(kinds: list[str], text: str, stamp: datetime | None) -> None:
     drill = _build_drill([(0, 8)], [], 5.0)
-    details = {"node": text, "owner": text, "within": text, "uid": text, "to": text, "taint": text}
+    details = {"node": text, "owner": text, "within": "9", "uid": text, "to": text, "taint": text}
     events = [ClusterEvent(drill.fault_at + 1, kind, text, details, stamp) for kind in kinds]
     assert judge_record([*drill.entries(), *events]).outcome == PASSED

@@ -106,7 +106,7 @@ def test_cluster_that_never_recovers_fails_drill() -> None:
     drill = page_drill()
     entries = [
         *drill.entries(),
-        SteadyStateCheck(drill.stopped_at + 1, "after", holds=False, message="k3s-w1 is not ready"),
+        SteadyStateCheck(drill.stopped_at + 1, "after", healthy=False, message="k3s-w1 is not ready"),
     ]
     verdict = judge_record(entries)
     assert verdict.outcome == EXCEEDED
@@ -133,11 +133,6 @@ def test_stand_ins_are_noted() -> None:
     drill.stand_ins = ("the CNPG stand-in",)
     assert has_note(judge_record(drill.entries()), "the CNPG stand-in: these windows neither prove nor refute")
     assert not has_note(judge_record(page_drill().entries()), "prove")
-
-
-def test_prediction_is_attached_to_new_connections_only() -> None:
-    verdict = judge_record(typical_drill().entries())
-    assert [(series.predicted, series.predicted_error) for series in verdict.series[:2]] == [(12.5, 3.0), (None, None)]
 
 
 def test_window_also_applies_to_session() -> None:

@@ -55,8 +55,10 @@ def judge_requests(path: Path, fault_at: float = 0.5) -> Verdict:
         *(min(measured.at for measured in select_series(results, session=is_session)) for is_session in (False, True)),
     )
     until = max(entry.at for entry in entries)
-    builder = RecordBuilder(steady=0.3, fault_at=fault_at, lasts=until - fault_at - 0.5, after=0.5)
-    builder.probes.append(Probe("p", TCP, "a port", EVERY, TIMEOUT, 0.5, session=True))
+    builder = RecordBuilder(steady=0.3, fault_at=fault_at, duration=until - fault_at - 0.5, after=0.5)
+    builder.probes.append(
+        Probe(name="p", kind=TCP, where="a port", every=EVERY, timeout=TIMEOUT, window=0.5, session=True)
+    )
     drill_entries = [_after_warm_up(entry, fault_at) for entry in builder.entries()]
     return judge_record([*drill_entries, *map(_without_lateness, entries)])
 

@@ -13,6 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.common.clock import parse_timestamp
 from drkit.drill import record
 from drkit.drill.probes.probe_database import DATABASE, TABLE, LedgerInstance, read_all_instances
 from drkit.drill.probes.prober import EchoServer, start_prober
@@ -41,20 +42,29 @@ EXCEEDED, LOST, INVALID = 20, 21, 22
 class ManualDrill:
     """A writer for the record entries that do not come from the prober."""
 
-    def __init__(self, recorder: Recorder, probe: Probe, *hold: str) -> None:
+    def __init__(self, recorder: Recorder, probe: Probe, *invariants: str) -> None:
         self._recorder = recorder
-        drill = Drill("detectors", "A detector", 0.1, (probe,), (Injection("cut", "w1", 0.0, 1.0),), 3, 60.0, hold=hold)
-        recorder.write(BeginEntry(0.0, RUN, "2026-11-22T02:45:00.000Z", drill.as_json(), "0", "test"))
+        drill = Drill(
+            scenario="detectors",
+            title="A detector",
+            steady_seconds=0.1,
+            probes=(probe,),
+            injections=(Injection(fault="cut", target="w1", after=0.0, duration=1.0),),
+            needed=3,
+            settle_seconds=60.0,
+            invariants=invariants,
+        )
+        recorder.write(BeginEntry(0.0, RUN, parse_timestamp("2026-11-22T02:45:00.000Z"), drill, "0", "test"))
 
     def record_fault(self) -> None:
-        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.BEFORE, holds=True))
+        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.BEFORE, healthy=True))
         for phase in (record.ARMED, record.SENT, record.ACKNOWLEDGED, record.CONFIRMED):
             self._recorder.write(FaultPhase(self._recorder.at(), 0, phase, "seen"))
 
     def record_revert(self) -> None:
         for phase in (record.REVERTING, record.REVERTED):
             self._recorder.write(FaultPhase(self._recorder.at(), 0, phase))
-        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.AFTER, holds=True))
+        self._recorder.write(SteadyStateCheck(self._recorder.at(), record.AFTER, healthy=True))
 
     def end(self) -> tuple[int, dict[str, Any]]:
         """End the record, and return the exit code and verdict of ``drkit drill report``."""
@@ -70,11 +80,11 @@ def acknowledged_rows(path: Path) -> set[int]:
 def test_writes_missing_on_promoted_replica_are_reported_as_lost(
     probe_server: LabPostgres, lab_directory: Path, tmp_path: Path
 ) -> None:
-    probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0)
+    probe = Probe(name="w", kind=SQL_WRITE, where="a database", every=0.05, timeout=5.0, window=600.0)
     config = ConfiguredProbe(probe, SqlRequest(probe_server.address(DATABASE), RUN))
     path = tmp_path / f"{RUN}.jsonl"
+    recorder = Recorder(path, time.monotonic())
     with (
-        Recorder(path, time.monotonic()) as recorder,
         standby(probe_server, lab_directory / "promoted") as replica,
         replica.connect() as on_replica,
         probe_server.dsn(DATABASE).connect() as on_primary,
@@ -114,10 +124,10 @@ def test_split_brain_is_detected(
     """New connections reach a promoted replica while a session still writes to the old primary."""
     # Among so few requests, one that a busy machine delays would make the drill invalid. Lateness has its own test.
     monkeypatch.setattr("drkit.drill.judge.validity.LATE_SECONDS", 60.0)
-    probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0, session=True)
+    probe = Probe(name="w", kind=SQL_WRITE, where="a database", every=0.05, timeout=5.0, window=600.0, session=True)
     path = tmp_path / f"{RUN}.jsonl"
+    recorder = Recorder(path, time.monotonic())
     with (
-        Recorder(path, time.monotonic()) as recorder,
         standby(probe_server, lab_directory / "second") as replica,
         replica.connect() as on_replica,
         cutting_proxy(probe_server.port) as proxy,
@@ -150,9 +160,10 @@ def test_split_brain_is_detected(
 
 
 def test_stalled_prober_invalidates_run(tmp_path: Path) -> None:
-    probe = Probe("t", TCP, "a port", 0.05, 5.0, 0.5)
+    probe = Probe(name="t", kind=TCP, where="a port", every=0.05, timeout=5.0, window=0.5)
     path = tmp_path / f"{RUN}.jsonl"
-    with Recorder(path, time.monotonic()) as recorder, EchoServer() as echo:
+    recorder = Recorder(path, time.monotonic())
+    with EchoServer() as echo:
         drill = ManualDrill(recorder, probe)
         config = ConfiguredProbe(probe, TcpRequest(ProbeAddress(*echo.address), "a\n", "a\n"))
         with start_prober(path, recorder.start, [config, ConfiguredProbe(CONTROL_PROBE, ControlRequest())]) as prober:

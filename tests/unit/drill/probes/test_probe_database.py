@@ -8,14 +8,15 @@ from typing import cast
 import psycopg
 import pytest
 
-from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient
+from drkit.common.values import Ref
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import DATABASE, TABLE
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 
-MAIN = PostgresCluster("postgres", "main-db")
+MAIN = Ref("postgres", "main-db")
 
 
 def databases(server: LabPostgres) -> set[str]:

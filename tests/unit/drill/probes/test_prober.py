@@ -32,9 +32,8 @@ until = partial(waiting.until, every=0.05)  # most conditions parse the whole re
 
 
 @pytest.fixture
-def recorder(tmp_path: Path) -> Iterator[Recorder]:
-    with Recorder(tmp_path / "record", time.monotonic()) as writer:
-        yield writer
+def recorder(tmp_path: Path) -> Recorder:
+    return Recorder(tmp_path / "record", time.monotonic())
 
 
 def read_results(path: Path, probe: str) -> list[ProbeResult]:
@@ -43,12 +42,21 @@ def read_results(path: Path, probe: str) -> list[ProbeResult]:
 
 def control(every: float = 0.05) -> ConfiguredProbe:
     return ConfiguredProbe(
-        Probe("control", CONTROL, "the prober's parent", every, 30.0, None, session=True), ControlRequest()
+        Probe(
+            name="control",
+            kind=CONTROL,
+            where="the prober's parent",
+            every=every,
+            timeout=30.0,
+            window=None,
+            session=True,
+        ),
+        ControlRequest(),
     )
 
 
 def write_probe(server: LabPostgres) -> ConfiguredProbe:
-    probe = Probe("w", SQL_WRITE, "a database", 0.05, 30.0, None, session=True)
+    probe = Probe(name="w", kind=SQL_WRITE, where="a database", every=0.05, timeout=30.0, window=None, session=True)
     return ConfiguredProbe(probe, SqlRequest(server.address(DATABASE), "run"))
 
 
@@ -113,7 +121,7 @@ def test_stalled_prober_records_its_lateness(recorder: Recorder) -> None:
 def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, probe_server: LabPostgres) -> None:
     """The user name equals the password here, so the server's error message contains it."""
     dsn = probe_server.address(DATABASE, user="secret-word", password="secret-word")
-    probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
+    probe = Probe(name="r", kind=SQL_READ, where="a database", every=0.1, timeout=5.0, window=None)
     with start_prober(recorder.path, recorder.start, [ConfiguredProbe(probe, SqlRequest(dsn, "run"))]) as prober:
         process_info = command_line(prober.pid), environment(prober.pid)
         until(lambda: read_results(recorder.path, "r"))
@@ -123,7 +131,7 @@ def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, 
 
 
 def test_invalid_probe_fails_at_startup(recorder: Recorder) -> None:
-    probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
+    probe = Probe(name="r", kind=SQL_READ, where="a database", every=0.1, timeout=5.0, window=None)
     with pytest.raises(ProberFailed, match="dsn: "):
         start_prober(
             recorder.path,
@@ -172,7 +180,7 @@ def test_many_hanging_requests_do_not_exhaust_descriptors(recorder: Recorder) ->
     """About 500 requests are pending at a time, twice the limit that the prober inherits."""
     with low_descriptor_limit(), socket.create_server(("127.0.0.1", 0), backlog=4096) as silent:
         address = ProbeAddress("127.0.0.1", silent.getsockname()[1])
-        probe = Probe("t", TCP, "a port that says nothing", 0.004, 2.0, None)
+        probe = Probe(name="t", kind=TCP, where="a port that says nothing", every=0.004, timeout=2.0, window=None)
         with start_prober(
             recorder.path, recorder.start, [ConfiguredProbe(probe, TcpRequest(address, "a", "a")), control()]
         ):

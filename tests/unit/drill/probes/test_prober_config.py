@@ -25,14 +25,13 @@ from drkit.drill.probes.prober_config import (
     ProberConfig,
     SqlRequest,
     TcpRequest,
-    config_from_json,
     config_secrets,
 )
 from drkit.drill.resolved_scenario import Probe
 
 
 def probe(kind: str) -> Probe:
-    return Probe(f"a {kind}", kind, "somewhere", 0.2, 1.0, 15.0, session=True)
+    return Probe(name=f"a {kind}", kind=kind, where="somewhere", every=0.2, timeout=1.0, window=15.0, session=True)
 
 
 def test_configuration_round_trips_through_json() -> None:
@@ -60,8 +59,14 @@ def test_configuration_round_trips_through_json() -> None:
         ("control", ControlRequest()),
     ]
     probes = tuple(ConfiguredProbe(probe(kind), target) for kind, target in targets)
-    config = ProberConfig(Path("/tmp/record"), 12.5, probes, {"db": ("127.0.0.1", 7), "api": None}, ("127.0.0.1", 9))
-    assert config_from_json(config.to_json()) == config
+    config = ProberConfig(
+        record=Path("/tmp/record"),
+        start=12.5,
+        specs=probes,
+        tunnels={"db": ("127.0.0.1", 7), "api": None},
+        control=("127.0.0.1", 9),
+    )
+    assert ProberConfig.model_validate_json(config.model_dump_json()) == config
     assert config_secrets(config) == ["token", "key"]
     assert "secret" not in repr(config)
 
@@ -72,7 +77,9 @@ def test_inconsistent_probe_configuration_is_rejected() -> None:
     with pytest.raises(ValueError, match="tunnel always accepts connections"):
         ConfiguredProbe(probe("tcp"), TcpRequest(ProbeAddress("", 0, "tunnel")))
     with pytest.raises(ValueError, match="at least"):
-        ConfiguredProbe(Probe("p", "control", "", 0.0, 1.0, None), ControlRequest())
+        ConfiguredProbe(
+            Probe(name="p", kind="control", where="", every=0.0, timeout=1.0, window=None), ControlRequest()
+        )
 
 
 @pytest.mark.parametrize(
@@ -110,4 +117,4 @@ def test_compacted_ranges_preserve_rows_and_duplicates(numbers: list[int]) -> No
     ranges, duplicates = compact_rows(counted)
     assert [number for first, last in ranges for number in range(first, last + 1)] == sorted(set(numbers))
     assert all(after[0] > before[1] + 1 for before, after in itertools.pairwise(ranges))
-    assert duplicates == {str(number): count for number, count in counted if count > 1}
+    assert duplicates == {number: count for number, count in counted if count > 1}

@@ -13,7 +13,7 @@ PROBES = st.lists(
     st.tuples(st.sampled_from([0.02, 0.2, 1.0]), st.booleans(), st.booleans()), min_size=1, max_size=8
 ).map(
     lambda drawn: [
-        (Probe(f"p{index}", "tcp", "", every, 1.0, None, session=session), writes)
+        (Probe(name=f"p{index}", kind="tcp", where="", every=every, timeout=1.0, window=None, session=session), writes)
         for index, (every, session, writes) in enumerate(drawn)
     ]
 )

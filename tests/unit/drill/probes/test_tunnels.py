@@ -36,13 +36,14 @@ def node(borg_server: BorgServer) -> Iterator[SshNode]:
 
 def tunneled_probe(name: str, tunnel: str) -> ConfiguredProbe:
     return ConfiguredProbe(
-        Probe(name, TCP, "a port", 0.1, 5.0, None, session=True),
+        Probe(name=name, kind=TCP, where="a port", every=0.1, timeout=5.0, window=None, session=True),
         TcpRequest(ProbeAddress("", 0, tunnel), "ping\n", "ping\n"),
     )
 
 
 def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -> None:
-    with Recorder(tmp_path / "record", time.monotonic()) as recorder, EchoServer() as target, TunnelPool() as tunnels:
+    recorder = Recorder(tmp_path / "record", time.monotonic())
+    with EchoServer() as target, TunnelPool() as tunnels:
         tunnels.open("db", [node], *target.address)
         before = tunnels.addresses["db"]
         with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
@@ -67,7 +68,8 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
 
 
 def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_path: Path) -> None:
-    with Recorder(tmp_path / "record", time.monotonic()) as recorder, TunnelPool() as tunnels:
+    recorder = Recorder(tmp_path / "record", time.monotonic())
+    with TunnelPool() as tunnels:
         tunnels.open("db", [node], "127.0.0.1", 1)
         with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
             until(lambda: len(read_results(recorder.path, "t")) > 5)

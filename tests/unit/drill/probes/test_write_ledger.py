@@ -35,9 +35,8 @@ def replica(server: LabPostgres, lab_directory: Path) -> Iterator[Dsn]:
 
 
 @pytest.fixture
-def recorder(tmp_path: Path) -> Iterator[Recorder]:
-    with Recorder(tmp_path / "record", time.monotonic()) as writer:
-        yield writer
+def recorder(tmp_path: Path) -> Recorder:
+    return Recorder(tmp_path / "record", time.monotonic())
 
 
 @pytest.fixture(params=["by address", "in its pod"])
@@ -73,7 +72,7 @@ def test_ranges_and_duplicates_are_read_per_run_and_probe(
         ("v", "main-db-1", "primary"),
     ]
     assert row_sets[0].ranges == ((0, 2), (7, 7))
-    assert row_sets[0].duplicates == {"2": 2}
+    assert row_sets[0].duplicates == {2: 2}
     assert row_sets[1].ranges == ((5, 5),)
 
 

@@ -31,9 +31,9 @@ def _strip_requests(outcomes: list[str]) -> timeline_rows.RequestStrip:
 def test_cell_shows_its_worst_outcome(outcomes: list[str]) -> None:
     cells = _strip_requests(outcomes).cells(_EVERY)
     assert len(cells) <= timeline_rows.MAX_CELLS
-    assert all(abs(before.ended - after.began) < 1e-6 for before, after in pairwise(cells))
+    assert all(abs(before.ended - after.started) < 1e-6 for before, after in pairwise(cells))
     for number, outcome in enumerate(outcomes):
-        cell = next(cell for cell in cells if cell.began - 1e-6 <= number * _EVERY < cell.ended - 1e-6)
+        cell = next(cell for cell in cells if cell.started - 1e-6 <= number * _EVERY < cell.ended - 1e-6)
         assert _SEVERITY.index(cell.outcome) >= _SEVERITY.index(outcome)
     assert {cell.outcome for cell in cells} <= set(outcomes)
 
@@ -45,7 +45,7 @@ def test_merging_cells_preserves_duration_per_outcome(outcomes: list[str]) -> No
     assert all(before.outcome != after.outcome for before, after in pairwise(drawn))
     for outcome in _SEVERITY:
         lengths = [
-            sum(cell.ended - cell.began for cell in group if cell.outcome == outcome) for group in (cells, drawn)
+            sum(cell.ended - cell.started for cell in group if cell.outcome == outcome) for group in (cells, drawn)
         ]
         assert abs(lengths[0] - lengths[1]) < 1e-6
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 import stat
-from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.common.clock import parse_timestamp
+from drkit.common.values import to_document
 from drkit.drill import history, record
 from drkit.drill.judge.judge import judge_record
+from drkit.drill.record import record_journal
 from drkit.drill.report import trend, verdict_text
-from drkit.drill.report.verdict_text import SuiteResult
+from drkit.drill.report.suite_report import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
 from tests.support.drill import example, record_builder
 from tests.unit.drill.report.test_verdict_text import EVIL
@@ -22,11 +24,11 @@ from tests.unit.drill.report.test_verdict_text import EVIL
 
 def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:
     verdict = example.passed()
-    outage = replace(verdict.series[0].outages[0], seconds=seconds)
-    page = replace(verdict.series[0], outages=(outage,), longest=seconds, beyond=seconds - 15)
-    started = f"2026-11-22T02:45:00.{number:03}Z"
+    outage = verdict.series[0].outages[0].replace(seconds=seconds)
+    page = verdict.series[0].replace(outages=(outage,), longest=seconds, beyond=seconds - 15)
+    started = parse_timestamp(f"2026-11-22T02:45:00.{number:03}Z")
     outcome = PASSED if valid else INVALID
-    return replace(verdict, run=f"run-{number}", started=started, outcome=outcome, series=(page, *verdict.series[1:]))
+    return verdict.replace(run=f"run-{number}", started=started, outcome=outcome, series=(page, *verdict.series[1:]))
 
 
 @given(st.lists(st.tuples(st.floats(0.1, 100), st.booleans()), min_size=1, max_size=12), st.randoms())
@@ -43,7 +45,7 @@ def test_median_and_worst_use_last_five_valid_runs(runs: list[tuple[float, bool]
 
 def test_other_scenarios_and_probes_without_window_are_excluded() -> None:
     result = trend.build_trend(
-        example.SCENARIO, [*example.nightly_verdicts(), replace(example.passed(), scenario="another")]
+        example.SCENARIO, [*example.nightly_verdicts(), example.passed().replace(scenario="another")]
     )
     assert len(result.runs) == 13
     assert [line.probe for line in result.lines] == [
@@ -65,7 +67,7 @@ def test_text_trend_lists_runs_median_and_worst() -> None:
 
 
 def test_trend_with_stand_ins_has_disclaimer() -> None:
-    verdicts = [replace(verdict, stand_ins=("CloudNativePG's operator",)) for verdict in example.nightly_verdicts()]
+    verdicts = [verdict.replace(stand_ins=("CloudNativePG's operator",)) for verdict in example.nightly_verdicts()]
     label = "these windows neither prove nor refute what is claimed of the reference cluster"
     assert (
         trend.render_trend(trend.build_trend(example.SCENARIO, verdicts))[1]
@@ -75,26 +77,24 @@ def test_trend_with_stand_ins_has_disclaimer() -> None:
 
 
 def test_trend_escapes_control_characters() -> None:
-    verdict = replace(example.passed(), run=EVIL, cluster=EVIL)
-    verdict = replace(
-        verdict, series=tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdict.series)
-    )
+    verdict = example.passed().replace(run=EVIL, cluster=EVIL)
+    verdict = verdict.replace(series=tuple(series.replace(probe=f"{series.probe}{EVIL}") for series in verdict.series))
     assert all(line.isprintable() for line in trend.render_trend(trend.build_trend(example.SCENARIO, [verdict])))
 
 
 def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     path = tmp_path / f"{example.RUN}.jsonl"
-    path.write_bytes(b"".join(map(record.to_line, example.entries())))
+    record_journal(path).extend(example.entries())
     verdict = example.lost()
-    written = history.write_reports(path, verdict)
+    written = history._write_reports(path, verdict, record.read_record(path))
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
         f"{example.RUN}.verdict.json",
     ]
     assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page))
-    assert history.read_verdict(written.verdict) == verdict
-    document = json.loads(json.dumps(history.verdict_json(verdict, written)))
+    assert history.verdict_file(written.verdict).read() == verdict
+    document = json.loads(json.dumps(to_document(verdict.replace(files=written))))
     assert document["files"]["page"] == str(written.page)
     assert (document["outcome"], document["exit_code"]) == ("lost", 21)
     assert "77 of 1500" in written.page.read_text(encoding="utf-8")
@@ -102,15 +102,17 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
 
 def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> None:
     for number, verdict in enumerate(example.nightly_verdicts()):
-        (tmp_path / f"{number}.verdict.json").write_text(json.dumps(verdict.as_json()), encoding="utf-8")
+        (tmp_path / f"{number}.verdict.json").write_text(json.dumps(to_document(verdict)), encoding="utf-8")
     (tmp_path / "cut.verdict.json").write_text('{"run": ', encoding="utf-8")
     (tmp_path / "odd.verdict.json").write_text(
-        json.dumps({**example.passed().as_json(), "outcome": "fine"}), encoding="utf-8"
+        json.dumps({**to_document(example.passed()), "outcome": "fine"}), encoding="utf-8"
     )
     verdicts, errors = history.read_verdicts(tmp_path)
     assert len(verdicts) == 13
     assert [error.split(" has no verdict")[0] for error in errors] == ["cut.verdict.json", "odd.verdict.json"]
-    as_json = history.write_suite(tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts)))
+    (as_json,) = history.store_suite(
+        SuiteResult(suite="nightly", verdicts=tuple(verdicts)), verdicts[0].started
+    ).reports
     assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
 
 
@@ -118,8 +120,8 @@ def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None
     builder = record_builder.typical_drill()
     path = builder.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
     verdict = judge_record(record.read_record(path))
-    written = history.write_reports(path, verdict)
-    assert history.read_verdict(written.verdict) == verdict
+    written = history._write_reports(path, verdict, record.read_record(path))
+    assert history.verdict_file(written.verdict).read() == verdict
     assert [(requirement.name, requirement.met) for requirement in verdict_text.list_requirements(verdict)][-3:] == [
         ("promoted", True),
         ("no acknowledged write lost", True),

@@ -5,18 +5,23 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from xml.etree import ElementTree as ET
 
 import pytest
 
 from drkit.drill import record
-from drkit.drill.record import BeginEntry, ClusterEvent, RecordEntry
-from drkit.drill.report import timeline, verdict_page
-from drkit.drill.verdict import BALANCER, DETECTION, PASSED, Verdict
+from drkit.drill.record import ClusterEvent, RecordEntry
+from drkit.drill.report import verdict_page
+from drkit.drill.verdict import PASSED, Verdict
 from tests.support import html_checks
 from tests.support.drill import example
 from tests.unit.drill.report.test_verdict_text import EVIL
+
+
+def _charts(verdict: Verdict) -> tuple[str, str]:
+    page = verdict_page.render_verdict_page(verdict, example.entries())
+    timeline, breakdown = re.findall("<svg.*?</svg>", page, re.DOTALL)
+    return timeline, breakdown
 
 
 def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
@@ -25,21 +30,20 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     name = f"page/{EVIL}{'x' * 80}"
     requests = [replace(request, probe=name, message=EVIL) for request in example.probe_requests(example.PAGE)]
     first = verdict.series[0].outages[0]
-    outages = tuple(replace(first, first_failure=first.first_failure + after) for after in (0.0, 30.0, 45.0, 95.0))
-    outages = (*outages[:3], replace(outages[3], first_success=None, seconds=24.3))
-    series = replace(verdict.series[0], probe=name, where=EVIL, outages=outages, longest=24.3, beyond=9.3)
+    outages = tuple(first.replace(first_failure=first.first_failure + after) for after in (0.0, 30.0, 45.0, 95.0))
+    outages = (*outages[:3], outages[3].replace(first_success=None, seconds=24.3))
+    series = verdict.series[0].replace(probe=name, where=EVIL, outages=outages, longest=24.3, beyond=9.3)
     faults = [
-        replace(
-            verdict.faults[0], target=EVIL * 3, sent=30.0 + 40 * number, reverted=60.0 + 40 * number if number else None
+        verdict.faults[0].replace(
+            target=EVIL * 3, sent=30.0 + 40 * number, reverted=60.0 + 40 * number if number else None
         )
         for number in range(3)
     ]
-    faults.append(replace(faults[0], sent=None, acknowledged=None, observed=None, reverted=None))
+    faults.append(faults[0].replace(sent=None, acknowledged=None, observed=None, reverted=None))
     crowd = [ClusterEvent(34.0 + number, record.POD_DELETED, f"{EVIL}/{'y' * 60}-{number}") for number in range(100)]
     crowd += [ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, {"to": EVIL}) for number in range(9)]
     entries = [entry for entry in example.entries() if getattr(entry, "probe", "") != example.PAGE.name]
-    crowded = replace(
-        verdict,
+    crowded = verdict.replace(
         title=EVIL,
         cluster=EVIL,
         notes=(EVIL,),
@@ -50,12 +54,6 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     return crowded, [*entries, *requests, *crowd]
 
 
-def _entries_with_prediction(predicted: dict[str, Any]) -> list[RecordEntry]:
-    return [
-        replace(entry, predicted=predicted) if isinstance(entry, BeginEntry) else entry for entry in example.entries()
-    ]
-
-
 @pytest.mark.parametrize("verdict", [example.passed(), example.exceeded(), example.lost(), example.invalid()])
 def test_page_is_self_contained_and_shows_all_figures(verdict: Verdict) -> None:
     parsed = html_checks.self_contained(verdict_page.render_verdict_page(verdict, example.entries()))
@@ -64,7 +62,6 @@ def test_page_is_self_contained_and_shows_all_figures(verdict: Verdict) -> None:
         "passed" if verdict.outcome == PASSED else verdict.outcome,
         "14.2 ± 0.1 s",
         "77 of 1500",
-        "17.0 ± 5.0 s",
         "+65.0 s",
         "main-db-2 promoted",
         "node k3s-w2 not ready after 10.8 s; failing over after 16.1 s",
@@ -88,12 +85,14 @@ def test_verdict_is_rendered_without_record() -> None:
 
 
 def test_drill_without_faults_or_probes_is_rendered() -> None:
-    verdict = replace(example.invalid(), faults=(), recoveries=(), series=(), ledgers=(), expect=(), hold=(), ended=0.0)
+    verdict = example.invalid().replace(
+        faults=(), recoveries=(), series=(), ledgers=(), expect=(), invariants=(), ended=0.0
+    )
     assert "invalid" in html_checks.self_contained(verdict_page.render_verdict_page(verdict, [])).texts
 
 
 def test_page_for_30000_requests_stays_below_200_kb() -> None:
-    probe = replace(example.PAGE, every=0.02)
+    probe = example.PAGE.replace(every=0.02)
     requests = [
         record.ProbeResult(number * 0.02 + 0.01, probe.name, number, number * 0.02, number * 0.02, outcome)
         for number in range(30_000)
@@ -104,10 +103,7 @@ def test_page_for_30000_requests_stays_below_200_kb() -> None:
 
 def test_charts_have_accessible_titles() -> None:
     verdict = example.passed()
-    charts = [
-        timeline.render_timeline(verdict, example.entries()),
-        verdict_page.render_breakdowns(verdict_page.build_breakdowns(verdict, {})),
-    ]
+    charts = _charts(verdict)
     for chart in (ET.fromstring(svg) for svg in charts):  # noqa: S314 - our own SVG
         assert chart.get("role") == "img"
         ids = {element.get("id") for element in chart.iter() if element.get("id")}
@@ -123,7 +119,7 @@ def test_charts_have_accessible_titles() -> None:
 
 
 def test_outcomes_differ_in_height_as_well_as_color() -> None:
-    chart = ET.fromstring(timeline.render_timeline(example.passed(), example.entries()))  # noqa: S314 - our own SVG
+    chart = ET.fromstring(_charts(example.passed())[0])  # noqa: S314 - our own SVG
     heights = {
         str(element.get("class")): str(element.get("d")).split("v")[1].split("h")[0]
         for element in chart.iter("path")
@@ -134,8 +130,8 @@ def test_outcomes_differ_in_height_as_well_as_color() -> None:
 
 def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
     verdict, busy = example.passed(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
-    series = [replace(series, skipped=1) if series.session else series for series in verdict.series]
-    rendered = verdict_page.render_verdict_page(replace(verdict, series=tuple(series)), [*example.entries(), busy])
+    series = [series.replace(skipped=1) if series.session else series for series in verdict.series]
+    rendered = verdict_page.render_verdict_page(verdict.replace(series=tuple(series)), [*example.entries(), busy])
     assert '<i class="skipped"></i>skipped: session busy' in rendered
     assert ", 1 skipped" in rendered
     assert '<path class="skipped"' in rendered
@@ -143,25 +139,6 @@ def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
     baseline = re.findall(r'class="latency" d="([^"]*)"', verdict_page.render_verdict_page(verdict, example.entries()))
     assert lines == [path.count("M") for path in baseline], "the latency line has no gap"
     assert "skipped" not in verdict_page.render_verdict_page(verdict, example.entries()).partition("</style>")[2]
-
-
-def test_prediction_is_drawn_in_parts_unless_they_are_malformed() -> None:
-    prediction = {"seconds": 17.0, "error": 5.0, "parts": [[DETECTION, 3.0], [BALANCER, 14.0]]}
-    verdict = example.passed()
-    breakdown = verdict_page.build_breakdowns(verdict, {example.PAGE.name: prediction})[0]
-    assert [(part.name, part.began, part.ended) for part in breakdown.predicted] == [
-        (DETECTION, 0.0, 3.0),
-        (BALANCER, 3.0, 17.0),
-    ]
-    assert sum(part.ended - part.began for part in breakdown.measured) == pytest.approx(14.2)
-    malformed: Any
-    for malformed in ([], {"parts": 5}, {"parts": [[1]]}, {"parts": [["a", "b"]]}, None):
-        assert [
-            part.ended for part in verdict_page.build_breakdowns(verdict, {example.PAGE.name: malformed})[0].predicted
-        ] == [17.0]
-    assert 'class="segment part-2"' in verdict_page.render_verdict_page(
-        verdict, _entries_with_prediction({example.PAGE.name: prediction})
-    )
 
 
 MEASURE = """
@@ -197,7 +174,7 @@ return found;
 
 @html_checks.browser_needed
 @pytest.mark.parametrize("width", [1280, 820])
-@pytest.mark.parametrize("case", ["kept", "crowded"])
+@pytest.mark.parametrize("case", ["passed", "crowded"])
 def test_layout_has_no_overlap_or_overflow_in_browser(tmp_path: Path, width: int, case: str) -> None:
     verdict, entries = (example.passed(), example.entries()) if case == PASSED else _crowded_drill()
     layout = html_checks.evaluate_in_browser(

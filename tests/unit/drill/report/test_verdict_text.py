@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.common.values import to_document
 from drkit.drill.report import verdict_text
-from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
+from drkit.drill.report.suite_report import SkippedScenario, SuiteResult, render_suite
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
 
@@ -42,8 +41,8 @@ def test_first_line_summarizes_verdict(verdict: Verdict, first: str) -> None:
 def test_report_shows_all_figures() -> None:
     lines = verdict_text.render_verdict(example.passed())
     normalized = [" ".join(line.split()) for line in lines]
-    assert "page/docfast.example 15 s 14.2 ± 0.1 s 0.8 s to spare 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in normalized
-    assert "control – no outage not judged 0 of 750 17 ms 23 ms –" in normalized
+    assert "page/docfast.example 15 s 14.2 ± 0.1 s 0.8 s to spare 77 of 1500 17 ms 23 ms" in normalized
+    assert "control – no outage not judged 0 of 750 17 ms 23 ms" in normalized
     assert "power-off k3s-w2 +0.0 s +0.4 s +1.2 s +65.0 s" in normalized
     assert "main-db-2 promoted 17.9 s after the fault" in normalized
     assert "sql-write/main-db promotion +16.1 s 1.8 s main-db-2 promoted" in normalized
@@ -55,7 +54,7 @@ def test_report_shows_all_figures() -> None:
 
 
 def test_unmet_expectation_is_reported() -> None:
-    verdict = replace(example.passed(), recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
+    verdict = example.passed().replace(recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
     lines = verdict_text.render_verdict(verdict)
     assert lines[0] == "exceeded: no replica was promoted"
     assert "not met: promoted: not observed" in lines
@@ -63,18 +62,18 @@ def test_unmet_expectation_is_reported() -> None:
 
 def test_unchecked_writes_are_not_reported_as_safe() -> None:
     verdict = example.passed()
-    ledger = replace(verdict.ledgers[0], unchecked=("main-db-1",))
-    assert "none of" not in verdict_text.verdict_headline(replace(verdict, ledgers=(ledger,)))
+    ledger = verdict.ledgers[0].replace(unchecked=("main-db-1",))
+    assert "none of" not in verdict_text.verdict_headline(verdict.replace(ledgers=(ledger,)))
 
 
 def test_control_characters_are_escaped() -> None:
     verdict = example.passed()
-    series = (replace(verdict.series[0], probe=EVIL, where=EVIL), *verdict.series[1:])
-    faults = (replace(verdict.faults[0], target=EVIL, message=EVIL),)
-    events = (replace(verdict.recoveries[0], subject=EVIL),)
-    evil = replace(verdict, title=EVIL, series=series, faults=faults, recoveries=events, notes=(EVIL,), cluster=EVIL)
-    total = SuiteResult(EVIL, (evil,), (SkippedScenario(EVIL, EVIL),))
-    for line in (*verdict_text.render_verdict(evil), *verdict_text.render_suite(total)):
+    series = (verdict.series[0].replace(probe=EVIL, where=EVIL), *verdict.series[1:])
+    faults = (verdict.faults[0].replace(target=EVIL, message=EVIL),)
+    events = (verdict.recoveries[0].replace(subject=EVIL),)
+    evil = verdict.replace(title=EVIL, series=series, faults=faults, recoveries=events, notes=(EVIL,), cluster=EVIL)
+    total = SuiteResult(suite=EVIL, verdicts=(evil,), not_run=(SkippedScenario(scenario=EVIL, reason=EVIL),))
+    for line in (*verdict_text.render_verdict(evil), *render_suite(total)):
         assert line.isprintable()
 
 
@@ -100,19 +99,24 @@ def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
     ],
 )
 def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: str) -> None:
-    total = SuiteResult("nightly", tuple(replace(example.passed(), outcome=outcome) for outcome in outcomes))
+    total = SuiteResult(
+        suite="nightly", verdicts=tuple(example.passed().replace(outcome=outcome) for outcome in outcomes)
+    )
     assert total.outcome == worst
     label = "passed" if worst == PASSED else worst
-    assert verdict_text.render_suite(total)[0].startswith(f"{label}: suite nightly, {len(outcomes)} drills")
+    assert render_suite(total)[0].startswith(f"{label}: suite nightly, {len(outcomes)} drills")
 
 
 def test_scenario_that_did_not_run_invalidates_suite() -> None:
-    total = SuiteResult("nightly", (example.passed(),), (SkippedScenario("disk-full", "no verified backup"),))
+    total = SuiteResult(
+        suite="nightly",
+        verdicts=(example.passed(),),
+        not_run=(SkippedScenario(scenario="disk-full", reason="no verified backup"),),
+    )
     assert (total.outcome, total.exit_code) == (INVALID, 22)
-    assert total.as_json()["not_run"] == [{"scenario": "disk-full", "reason": "no verified backup"}]
+    assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "no verified backup"}]
     assert any(
-        line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"]
-        for line in verdict_text.render_suite(total)
+        line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"] for line in render_suite(total)
     )
 
 

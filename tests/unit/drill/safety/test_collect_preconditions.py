@@ -16,27 +16,29 @@ from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.pod_view import BudgetView, PodView
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import VaultUnreachable
-from drkit.drill.cluster_health import DEPLOYMENT, NODE, POOLER
+from drkit.common.values import Ref
 from drkit.drill.preconditions import (
     BACKUP_LIMIT,
     affected_hosts,
     asynchronous_clusters,
+    budget_status,
     collect_preconditions,
-    etcd_members,
     find_local_node,
     is_same_machine,
-    parse_budget,
     unfinished_restores,
     verified_backup_age,
 )
-from drkit.drill.refusals import BackupAge, EtcdMemberHealth, Preconditions, find_refusals
+from drkit.drill.refusals import ALL, BackupAge, Preconditions, find_refusals, is_forced
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.point import Point
 from tests.support.builders import NOON, failed, point, source
+from tests.support.cluster_views import make_pod, snapshot_of
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
@@ -123,12 +125,15 @@ def test_backup_in_unreachable_vault_is_ignored() -> None:
 def test_unfinished_restore_is_detected_by_suspended_workloads() -> None:
     """This also detects a restore that was started on another machine."""
     names = ("api", "mail", "shop", "web", "worker")
-    objects = [{"kind": DEPLOYMENT, "metadata": {"namespace": "shop", "name": name}, "spec": {}} for name in names]
-    assert not unfinished_restores({DEPLOYMENT: objects})
-    (message,) = unfinished_restores({DEPLOYMENT: [suspend(obj) for obj in objects], POOLER: []})
+    objects = [{"kind": "Deployment", "metadata": {"namespace": "shop", "name": name}, "spec": {}} for name in names]
+    assert not unfinished_restores(snapshot_of({"Deployment": objects}))
+    (message,) = unfinished_restores(snapshot_of({"Deployment": [suspend(obj) for obj in objects]}))
     assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 2 more")
-    (refusal,) = find_refusals(Drill("d", "", 1.0, (), (), 3, 60.0), Preconditions(NOON, lab=True, restores=(message,)))
-    assert (refusal.name, refusal.forceable) == ("restoring", True)
+    (refusal,) = find_refusals(
+        Drill(scenario="d", title="", steady_seconds=1.0, probes=(), injections=(), needed=3, settle_seconds=60.0),
+        Preconditions(NOON, lab=True, restores=(message,)),
+    )
+    assert (refusal.code, is_forced(refusal.code, [ALL])) == ("restoring", True)
 
 
 def node(name: str, *conditions: tuple[str, str], etcd: bool = True) -> dict[str, Any]:
@@ -146,12 +151,9 @@ def test_etcd_member_health_is_derived_from_node_conditions() -> None:
         node("s4", ("Ready", "True")),
         node("w1", ("Ready", "True"), etcd=False),
     ]
-    assert etcd_members(nodes) == (
-        EtcdMemberHealth("s1", healthy=True),
-        EtcdMemberHealth("s2", healthy=False),
-        EtcdMemberHealth("s3", healthy=False),
-        EtcdMemberHealth("s4", healthy=True),
-    )
+    members = snapshot_of({"Node": nodes}).etcd_members
+    healthy = {member.name: member.ready and member.is_etcd_voter for member in members}
+    assert healthy == {"s1": True, "s2": False, "s3": False, "s4": True}
 
 
 def pod(name: str, node_name: str, app: str, **metadata: Any) -> dict[str, Any]:
@@ -188,8 +190,8 @@ def test_budget_counts_evictable_pods_per_node(selector: dict[str, Any] | None, 
         pod("8", "", "web"),
         pod("9", "w2", "web", annotations={"kubernetes.io/config.mirror": "x"}),
     ]
-    parsed = parse_budget(manifest, pods)
-    assert (parsed.name, parsed.allowed, parsed.pods) == ("a/web", 1, pods_by_node)
+    parsed = budget_status(BudgetView.of(manifest), map(PodView.of, pods))
+    assert (parsed.name, parsed.allowed, parsed.pods) == (Ref("a", "web"), 1, pods_by_node)
 
 
 @pytest.mark.parametrize(
@@ -226,7 +228,7 @@ def test_clusters_with_asynchronous_replicas_are_found() -> None:
         postgres("away"),
     ]
     pods = [pod(f"{name}-1", "w1", "db") for name in ("fast", "safe", "older", "alone")]
-    assert asynchronous_clusters(clusters, pods) == {"a/fast": "w1"}
+    assert asynchronous_clusters(snapshot_of({"Cluster": clusters, "Pod": pods})) == {Ref("a", "fast"): "w1"}
 
 
 @pytest.fixture
@@ -239,7 +241,7 @@ def api_server() -> Iterator[MemoryApi]:
 
 def test_own_node_is_found_by_local_access_or_pod_name() -> None:
     remote = cast("Node", object())
-    pods = [{"metadata": {"name": "drkit-drills-1-x"}, "spec": {"nodeName": "w2"}}]
+    pods = [make_pod("drkit", "drkit-drills-1-x", "w2")]
     assert find_local_node({"w1": remote, "w2": remote}, pods, "drkit-drills-1-x") == "w2"
     assert find_local_node({"w1": LocalNode("w1"), "w2": remote}, pods, "") == "w1"
     assert find_local_node({"w1": remote}, pods, "") == ""
@@ -268,9 +270,7 @@ def collect_for_test(
         now=NOON,
         drills=drills,
         lab=lab,
-        assessments=(),
-        objects={NODE: nodes},
-        problems=(),
+        snapshot=snapshot_of({"Node": nodes}),
         api=connect(api_server.access, FAIL_FAST_LIMITS),
         read_catalog=catalog,
         holder=holder,
@@ -294,8 +294,16 @@ def test_backup_age_is_checked_outside_labs_or_with_explicit_limit(api_server: M
 @pytest.mark.parametrize(("watchdog", "named"), [("10.0.0.3", True), ("w1", True), ("10.0.0.4", False), (None, False)])
 def test_affected_watchdog_is_recognized_by_name_or_address(watchdog: str | None, named: bool) -> None:
     node = {"metadata": {"name": "w1"}, "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]}}
-    drill = Drill("d", "", 1.0, (), (Injection("power-off", "w1", 0.0, 1.0),), 3, 60.0)
-    affected = affected_hosts(drill, watchdog, [node])
+    drill = Drill(
+        scenario="d",
+        title="",
+        steady_seconds=1.0,
+        probes=(),
+        injections=(Injection(fault="power-off", target="w1", after=0.0, duration=1.0),),
+        needed=3,
+        settle_seconds=60.0,
+    )
+    affected = affected_hosts(drill, watchdog, [NodeView.of(node)])
     assert "w1" in affected
     assert (watchdog in affected) is named
 

@@ -11,9 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.lease import LeaseHolder
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.time_formats import parse_daily_window
 from drkit.common.errors import UsageError
-from drkit.drill.cluster_health import HealthProblem
+from drkit.common.findings import Finding
+from drkit.common.values import Ref
+from drkit.drill.cluster_health import health_problem
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.refusals import (
     ALL,
@@ -23,24 +26,34 @@ from drkit.drill.refusals import (
     NOT_FORCEABLE,
     BackupAge,
     BudgetStatus,
-    EtcdMemberHealth,
     Preconditions,
-    Refusal,
     blocking_refusals,
     check_forceable,
     find_refusals,
-    overridden_refusals,
+    is_forced,
 )
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
+from tests.support.cluster_views import make_node
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
-SERVERS = tuple(EtcdMemberHealth(f"s{number}", healthy=True) for number in (1, 2, 3))
+SERVERS = tuple(make_node(f"s{number}", ready=True) for number in (1, 2, 3))
 HEALTHY_LAB = Preconditions(NOON, lab=True, watchdog="local", members=SERVERS)
 
 
 def drill(*faults: tuple[str, str, float, float]) -> Drill:
     """Return a drill with faults given as (kind, target, delay, duration)."""
-    return Drill("worker-down", "a worker is lost", 5, (), tuple(Injection(*fault) for fault in faults), 5, 60)
+    return Drill(
+        scenario="worker-down",
+        title="a worker is lost",
+        steady_seconds=5,
+        probes=(),
+        injections=tuple(
+            Injection(fault=kind, target=target, after=after, duration=duration)
+            for kind, target, after, duration in faults
+        ),
+        needed=5,
+        settle_seconds=60,
+    )
 
 
 def single_fault(fault: str = "isolate", target: str = "w1") -> Drill:
@@ -49,7 +62,7 @@ def single_fault(fault: str = "isolate", target: str = "w1") -> Drill:
 
 def refusal_names(planned: Drill, facts: Preconditions, *prepared: FaultAssessment) -> list[str]:
     hits = prepared or tuple(FaultAssessment(affected_nodes=(injection.target,)) for injection in planned.injections)
-    return [refusal.name for refusal in find_refusals(planned, replace(facts, assessments=hits))]
+    return [refusal.code for refusal in find_refusals(planned, replace(facts, assessments=hits))]
 
 
 def refusal_message(planned: Drill, facts: Preconditions, *prepared: FaultAssessment) -> str:
@@ -80,7 +93,7 @@ def test_real_cluster_requires_allowlist_even_with_force() -> None:
 
 
 def test_lab_only_scenario_is_refused_despite_allowlist() -> None:
-    planned = replace(single_fault(), lab_only=True)
+    planned = single_fault().replace(lab_only=True)
     assert refusal_names(planned, HEALTHY_LAB) == []
     assert "for labs only" in refusal_message(planned, replace(HEALTHY_LAB, lab=False, allowed=("worker-down",)))
 
@@ -126,14 +139,14 @@ def test_running_restore_is_refused_unless_forced() -> None:
         HEALTHY_LAB, restores=("target spare, by process 7",), assessments=(FaultAssessment(affected_nodes=("w1",)),)
     )
     refused = find_refusals(single_fault(), facts)
-    assert [(refusal.name, refusal.message) for refusal in refused] == [
+    assert [(refusal.code, refusal.message) for refusal in refused] == [
         ("restoring", "a restore is in progress: target spare, by process 7")
     ]
     assert blocking_refusals(refused, ["restoring"]) == ()
 
 
 def test_unhealthy_cluster_is_refused_with_first_problems() -> None:
-    problems = tuple(HealthProblem(f"node w{number}", "is not ready") for number in range(8))
+    problems = tuple(health_problem(f"node w{number}", "is not ready") for number in range(8))
     assert (
         refusal_message(single_fault(), replace(HEALTHY_LAB, problems=problems[:1]))
         == "the cluster is not healthy: node w0 is not ready"
@@ -159,18 +172,18 @@ def test_unhealthy_cluster_is_refused_with_first_problems() -> None:
     ],
 )
 def test_fault_must_preserve_etcd_quorum(
-    fault: str, unhealthy: tuple[str, ...], members: tuple[EtcdMemberHealth, ...], refused: bool
+    fault: str, unhealthy: tuple[str, ...], members: tuple[NodeView, ...], refused: bool
 ) -> None:
     """A single-member cluster is exempt, because it has no majority to lose."""
-    current = tuple(EtcdMemberHealth(member.name, healthy=member.name not in unhealthy) for member in members)
+    current = tuple(make_node(member.name, ready=member.name not in unhealthy) for member in members)
     assert refusal_names(single_fault(fault, "s1"), replace(HEALTHY_LAB, members=current)) == ["quorum"] * refused
 
 
 def test_worker_fault_ignores_etcd_quorum() -> None:
     members = (
-        EtcdMemberHealth("s1", healthy=True),
-        EtcdMemberHealth("s2", healthy=False),
-        EtcdMemberHealth("s3", healthy=False),
+        make_node("s1", ready=True),
+        make_node("s2", ready=False),
+        make_node("s3", ready=False),
     )
     assert refusal_names(single_fault(), replace(HEALTHY_LAB, members=members)) == []
 
@@ -231,7 +244,11 @@ def test_pod_deletions_do_not_count_as_node_faults() -> None:
 def test_overlap_detection_matches_second_by_second_simulation(faults: list[tuple[str, str, float, float]]) -> None:
     begins = [sum(fault[2] for fault in faults[: number + 1]) for number in range(len(faults))]
     targets_per_second = (
-        {target for (_, target, _, lasts), begin in zip(faults, begins, strict=True) if begin <= second < begin + lasts}
+        {
+            target
+            for (_, target, _, duration), begin in zip(faults, begins, strict=True)
+            if begin <= second < begin + duration
+        }
         for second in range(300)
     )
     assert refusal_names(drill(*faults), HEALTHY_LAB) == ["several-nodes"] * any(
@@ -275,10 +292,11 @@ def test_provider_fault_requires_watchdog(watchdog: str, refused: bool) -> None:
 
 def test_tunneled_probes_require_an_unaffected_node() -> None:
     write, colocated = (
-        Probe(via, SQL_WRITE, "", 0.2, 2, 10, options={"via": via}) for via in ("unaffected", "affected")
+        Probe(name=via, kind=SQL_WRITE, where="", every=0.2, timeout=2, window=10, options={"via": via})
+        for via in ("unaffected", "affected")
     )
-    page = Probe("page", HTTP, "", 0.2, 2, 10)
-    planned = replace(single_fault(), probes=(write, page, colocated))
+    page = Probe(name="page", kind=HTTP, where="", every=0.2, timeout=2, window=10)
+    planned = single_fault().replace(probes=(write, page, colocated))
     isolation = FaultAssessment(affected_nodes=("w1",), disrupts_ssh=True)
     assert refusal_message(planned, replace(HEALTHY_LAB, nodes=("w1",)), isolation).endswith(
         "none is left to tunnel unaffected through"
@@ -286,47 +304,51 @@ def test_tunneled_probes_require_an_unaffected_node() -> None:
     assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1", "w2")), isolation) == []
     assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1",))) == []
     assert (
-        refusal_names(replace(planned, probes=(page, colocated)), replace(HEALTHY_LAB, nodes=("w1",)), isolation) == []
+        refusal_names(planned.replace(probes=(page, colocated)), replace(HEALTHY_LAB, nodes=("w1",)), isolation) == []
     )
 
 
 def test_budget_that_blocks_drain_is_a_warning() -> None:
-    satisfied, blocking = BudgetStatus("a/kept", 1, {"w1": 1}), BudgetStatus("a/broken", 0, {"w1": 2, "w2": 5})
+    satisfied, blocking = (
+        BudgetStatus(Ref.parse("a/kept"), 1, {"w1": 1}),
+        BudgetStatus(Ref.parse("a/broken"), 0, {"w1": 2, "w2": 5}),
+    )
     (refusal,) = find_refusals(
         single_fault("drain"),
         replace(HEALTHY_LAB, budgets=(satisfied, blocking), assessments=(FaultAssessment(affected_nodes=("w1",)),)),
     )
-    assert (refusal.name, refusal.is_warning) == ("disruption-budget", True)
+    assert (refusal.code, (not refusal.is_failure)) == ("disruption-budget", True)
     assert "a/broken allows 0 disruptions and covers 2 pods on the node" in refusal.message
-    assert blocking_refusals([refusal], ()) == overridden_refusals([refusal], FORCEABLE) == ()
+    assert blocking_refusals([refusal], ()) == ()
+    assert not is_forced(refusal.code, FORCEABLE)
     assert refusal_names(single_fault(), replace(HEALTHY_LAB, budgets=(blocking,))) == []
 
 
-ALL_REFUSALS = [Refusal(name, "", forceable=name in FORCEABLE) for name in (*FORCEABLE, *NOT_FORCEABLE)]
+ALL_REFUSALS = [Finding(code=name, message="") for name in (*FORCEABLE, *NOT_FORCEABLE)]
 
 
 @given(found=st.lists(st.sampled_from(ALL_REFUSALS)), forced=st.sets(st.sampled_from(FORCEABLE)))
-def test_force_overrides_only_named_refusals(found: list[Refusal], forced: set[str]) -> None:
-    remaining, waived = blocking_refusals(found, forced), overridden_refusals(found, forced)
-    assert sorted([*remaining, *waived], key=lambda refusal: refusal.name) == sorted(
-        found, key=lambda refusal: refusal.name
+def test_force_overrides_only_named_refusals(found: list[Finding], forced: set[str]) -> None:
+    remaining, waived = blocking_refusals(found, forced), [item for item in found if is_forced(item.code, forced)]
+    assert sorted([*remaining, *waived], key=lambda refusal: refusal.code) == sorted(
+        found, key=lambda refusal: refusal.code
     )
-    assert {refusal.name for refusal in waived} <= forced
-    assert not any(refusal.forceable and refusal.name in forced for refusal in remaining)
+    assert {refusal.code for refusal in waived} <= forced
+    assert not any(is_forced(refusal.code, [ALL]) and refusal.code in forced for refusal in remaining)
 
 
 def test_asynchronous_replication_of_affected_primary_is_a_warning() -> None:
-    planned = replace(single_fault("power-off"), expect=(PROMOTED,), hold=(NOTHING_LOST,))
+    planned = single_fault("power-off").replace(expect=(PROMOTED,), invariants=(NOTHING_LOST,))
     facts = replace(
         HEALTHY_LAB,
         assessments=(FaultAssessment(affected_nodes=("w1",)),),
-        asynchronous={"shop/db": "w2", "postgres/main-db": "w1"},
+        asynchronous={Ref("shop", "db"): "w2", Ref("postgres", "main-db"): "w1"},
     )
     (refusal,) = find_refusals(planned, facts)
-    assert (refusal.name, refusal.is_warning) == ("asynchronous", True)
+    assert (refusal.code, (not refusal.is_failure)) == ("asynchronous", True)
     assert refusal.message.startswith("postgres/main-db acknowledges")
-    assert find_refusals(replace(planned, expect=()), facts) == ()
-    assert find_refusals(replace(planned, hold=()), facts) == ()
+    assert find_refusals(planned.replace(expect=()), facts) == ()
+    assert find_refusals(planned.replace(invariants=()), facts) == ()
 
 
 @pytest.mark.parametrize("name", [*NOT_FORCEABLE, BUDGET, ASYNCHRONOUS, "nonsense", ""])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
@@ -10,53 +11,49 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.views.network_views import EndpointView, SliceView
+from drkit.cluster.views.node_view import NodeTaint, NodeView
+from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.views.view import ObjectView
+from drkit.common.clock import parse_timestamp
 from drkit.drill import record
-from drkit.drill.object_changes import (
-    REMOVED,
-    ClusterChange,
-    EndpointView,
-    NodeView,
-    PodView,
-    PostgresView,
-    SliceView,
-    TargetView,
-    View,
-    diff_views,
-    node_view,
-    pod_view,
-    postgres_view,
-    slice_view,
-    target_views,
-)
+from drkit.drill.object_changes import REMOVED, ClusterChange, WatchedView, diff_views, target_views
 from drkit.providers.provider import HEALTHY, UNHEALTHY, UNKNOWN, TargetHealth
+from tests.support.cluster_views import readiness
+
+
+def _views(view: Any, **values: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return st.fixed_dictionaries(values).map(lambda drawn: view(**drawn))
+
 
 NAMES = st.sampled_from(["a", "b", "c"])
 TEXT = st.sampled_from(["", "x", "y"])
-STAMPS = st.sampled_from(["", "2026-03-01T12:00:00Z"])
-TAINTS = st.dictionaries(st.sampled_from(["t:NoExecute", "u:NoSchedule"]), STAMPS).map(
-    lambda taints: frozenset(taints.items())
-)
-NODES = st.builds(NodeView, NAMES, ready=st.booleans(), since=STAMPS, taints=TAINTS)
-PODS = st.builds(
+STAMPS = st.sampled_from([None, parse_timestamp("2026-03-01T12:00:00Z")])
+READINESS = st.builds(readiness, ready=st.booleans(), since=STAMPS)
+TAINTS = st.lists(_views(NodeTaint, key=NAMES, effect=TEXT, time_added=STAMPS), max_size=2)
+NODES = _views(NodeView, name=NAMES, conditions=READINESS, taints=TAINTS)
+PODS = _views(
     PodView,
-    NAMES,
-    st.sampled_from(["1", "2"]),
-    TEXT,
-    ready=st.booleans(),
-    since=STAMPS,
-    owner=TEXT,
+    name=NAMES,
+    uid=st.sampled_from("12"),
+    node=TEXT,
+    conditions=READINESS,
     terminating=st.booleans(),
-    deleted_at=STAMPS,
+    deletion_deadline=STAMPS,
 )
-ENDPOINTS = st.builds(EndpointView, NAMES, TEXT, TEXT)
-SLICES = st.builds(SliceView, NAMES, st.sampled_from(["s", "t"]), st.frozensets(ENDPOINTS, max_size=3), STAMPS)
-POSTGRES = st.builds(PostgresView, NAMES, TEXT, TEXT, TEXT, TEXT, STAMPS, STAMPS)
-TARGETS = st.builds(TargetView, NAMES, st.sampled_from([HEALTHY, UNHEALTHY, UNKNOWN]))
+ENDPOINTS = _views(EndpointView, addresses=st.tuples(NAMES), pod=TEXT, node=TEXT, ready=st.just(value=True))
+SERVICE_LABELS = st.fixed_dictionaries({"kubernetes.io/service-name": st.sampled_from("st")})
+SLICES = _views(SliceView, name=NAMES, labels=SERVICE_LABELS, endpoints=st.lists(ENDPOINTS, max_size=3))
+POSTGRES = _views(
+    PostgresView, name=NAMES, current_primary=TEXT, target_primary=TEXT, phase=TEXT, ready_instances=st.integers(0, 1)
+)
+TARGETS = st.builds(TargetHealth, NAMES, st.just(80), st.sampled_from([HEALTHY, UNHEALTHY, UNKNOWN]))
 
 
-def states(views: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, View]]:
+def states(views: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, WatchedView]]:
     """Return a strategy for the observed states of one object kind."""
-    return st.lists(views, max_size=4).map(lambda drawn: {view.name: view for view in drawn})
+    return st.lists(views, max_size=4).map(lambda drawn: _by_name(*drawn))
 
 
 KINDS = [NODES, PODS, SLICES, POSTGRES, TARGETS]
@@ -64,28 +61,30 @@ FlatState = dict[tuple[str, ...], Any]
 PAIRS = st.one_of(*[st.tuples(states(kind), states(kind)) for kind in KINDS])
 
 
-def flatten(views: Mapping[str, View]) -> FlatState:
+def flatten(views: Mapping[str, WatchedView]) -> FlatState:
     """Reduce a state to the facts that record events can express."""
     state: FlatState = {}
-    for view in views.values():
+    for name, view in views.items():
         match view:
             case NodeView():
-                state["node", view.name] = view.ready
-                state |= {("taint", view.name, taint): True for taint, _ in view.taints}
+                state["node", name] = view.ready
+                state |= {("taint", name, f"{taint.key}:{taint.effect}"): True for taint in view.taints}
             case PodView():
-                state["pod", view.name] = (view.uid, view.node, view.ready, view.terminating)
+                state["pod", name] = (view.uid, view.node, view.ready, view.terminating)
             case SliceView():
-                state |= {("endpoint", view.service, *_endpoint_key(endpoint)): True for endpoint in view.endpoints}
+                state |= {
+                    ("endpoint", str(view.service), *_endpoint_key(endpoint)): True for endpoint in view.endpoints
+                }
             case PostgresView():
-                state["primary", view.name] = view.primary
-                state["phase", view.name] = (view.phase, view.ready)
-            case TargetView():
-                state["target", view.name] = view.status == HEALTHY
+                state["primary", name] = view.current_primary
+                state["phase", name] = (view.phase, view.readiness)
+            case TargetHealth():
+                state["target", name] = view.status == HEALTHY
     return state
 
 
 def _endpoint_key(endpoint: EndpointView) -> tuple[str, str, str]:
-    return endpoint.address, endpoint.pod, endpoint.node
+    return endpoint.addresses[0], endpoint.pod, endpoint.node
 
 
 def replay(before: FlatState, events: list[ClusterChange]) -> FlatState:
@@ -160,7 +159,7 @@ def test_equal_states_have_no_changes(kind: st.SearchStrategy[Any], data: st.Dat
     assert diff_views(state, dict(state)) == []
 
 
-def _is_supported_transition(pair: tuple[dict[str, View], dict[str, View]]) -> bool:
+def _is_supported_transition(pair: tuple[dict[str, WatchedView], dict[str, WatchedView]]) -> bool:
     """Exclude transitions without an event: a revoked pod deletion or a removed PostgreSQL cluster."""
     before, after = pair
     for name, old in before.items():
@@ -178,7 +177,7 @@ def _is_supported_transition(pair: tuple[dict[str, View], dict[str, View]]) -> b
 
 
 @given(pair=PAIRS.filter(_is_supported_transition))
-def test_replaying_changes_yields_the_new_state(pair: tuple[dict[str, View], dict[str, View]]) -> None:
+def test_replaying_changes_yields_the_new_state(pair: tuple[dict[str, WatchedView], dict[str, WatchedView]]) -> None:
     before, after = pair
     events = diff_views(before, after)
     assert _without_blanks(replay(_without_blanks(flatten(before)), events)) == _without_blanks(flatten(after))
@@ -191,25 +190,32 @@ def _without_blanks(state: FlatState) -> FlatState:
 
 
 def test_endpoint_moving_between_slices_is_not_a_change() -> None:
-    endpoint = EndpointView("10.42.1.5", "web-1", "w1")
-    before: dict[str, View] = {
-        "s-1": SliceView("s-1", "a/web", frozenset({endpoint})),
-        "s-2": SliceView("s-2", "a/web"),
+    endpoint = EndpointView(addresses=("10.42.1.5",), pod="web-1", node="w1")
+    labels = {"kubernetes.io/service-name": "web"}
+    before: dict[str, WatchedView] = {
+        "s-1": SliceView(name="s-1", labels=labels, endpoints=(endpoint,)),
+        "s-2": SliceView(name="s-2", labels=labels),
     }
-    after: dict[str, View] = {"s-1": SliceView("s-1", "a/web"), "s-2": SliceView("s-2", "a/web", frozenset({endpoint}))}
+    after: dict[str, WatchedView] = {
+        "s-1": SliceView(name="s-1", labels=labels),
+        "s-2": SliceView(name="s-2", labels=labels, endpoints=(endpoint,)),
+    }
     assert diff_views(before, after) == []
 
 
 def test_node_loss_and_recovery_report_readiness_and_taints() -> None:
     ready = _node("True", "2026-03-01T11:00:00Z")
     lost = _node("Unknown", "2026-03-01T12:00:10Z", ("node.kubernetes.io/unreachable", "NoExecute"))
-    assert diff_views(_by_name(node_view(ready)), _by_name(node_view(lost))) == [
-        ClusterChange(record.NODE_NOT_READY, "w1", {}, "2026-03-01T12:00:10Z"),
+    assert diff_views(_by_name(NodeView.of(ready)), _by_name(NodeView.of(lost))) == [
+        ClusterChange(record.NODE_NOT_READY, "w1", {}, parse_timestamp("2026-03-01T12:00:10Z")),
         ClusterChange(
-            record.NODE_TAINTED, "w1", {"taint": "node.kubernetes.io/unreachable:NoExecute"}, "2026-03-01T12:00:15Z"
+            record.NODE_TAINTED,
+            "w1",
+            {"taint": "node.kubernetes.io/unreachable:NoExecute"},
+            parse_timestamp("2026-03-01T12:00:15Z"),
         ),
     ]
-    assert [change.kind for change in diff_views(_by_name(node_view(lost)), _by_name(node_view(ready)))] == [
+    assert [change.kind for change in diff_views(_by_name(NodeView.of(lost)), _by_name(NodeView.of(ready)))] == [
         record.NODE_READY,
         record.NODE_UNTAINTED,
     ]
@@ -225,8 +231,9 @@ def _node(ready: str, since: str, *taints: tuple[str, str]) -> dict[str, Any]:
     }
 
 
-def _by_name(view: View) -> dict[str, View]:
-    return {view.name: view}
+def _by_name(*views: WatchedView) -> dict[str, WatchedView]:
+    targets = target_views(view for view in views if isinstance(view, TargetHealth))
+    return targets | {str(view.ref): view for view in views if isinstance(view, ObjectView)}
 
 
 def test_pod_deletion_time_excludes_grace_period() -> None:
@@ -242,26 +249,31 @@ def test_pod_deletion_time_excludes_grace_period() -> None:
         "spec": {"nodeName": "w1"},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-03-01T11:00:00Z"}]},
     }
-    before = pod_view(manifest)
+    before = PodView.of(manifest)
     manifest["metadata"] |= {"deletionTimestamp": "2026-03-01T12:00:45Z", "deletionGracePeriodSeconds": 30}
-    assert diff_views(_by_name(before), _by_name(pod_view(manifest))) == [
+    assert diff_views(_by_name(before), _by_name(PodView.of(manifest))) == [
         ClusterChange(
             record.POD_DELETED,
             "docfast/docfast-5d9-x1",
             {"node": "w1", "owner": "Deployment/docfast", "uid": "u1"},
-            "2026-03-01T12:00:15Z",
+            parse_timestamp("2026-03-01T12:00:15Z"),
         )
     ]
 
 
 def test_unready_endpoint_counts_as_removed() -> None:
-    ready = slice_view(_slice([{"addresses": ["10.42.1.5"]}, {"addresses": ["10.42.2.6"]}], "12:00:00"))
+    ready = SliceView.of(_slice([{"addresses": ["10.42.1.5"]}, {"addresses": ["10.42.2.6"]}], "12:00:00"))
     fewer: list[dict[str, Any]] = [
         {"addresses": ["10.42.1.5"], "conditions": {"ready": False}},
         {"addresses": ["10.42.2.6"]},
     ]
-    assert diff_views(_by_name(ready), _by_name(slice_view(_slice(fewer, "12:00:11")))) == [
-        ClusterChange(record.ENDPOINT_REMOVED, "docfast/docfast", {"address": "10.42.1.5"}, "2026-03-01T12:00:11Z")
+    assert diff_views(_by_name(ready), _by_name(SliceView.of(_slice(fewer, "12:00:11")))) == [
+        ClusterChange(
+            record.ENDPOINT_REMOVED,
+            "docfast/docfast",
+            {"address": "10.42.1.5"},
+            parse_timestamp("2026-03-01T12:00:11Z"),
+        )
     ]
 
 
@@ -277,6 +289,11 @@ def _slice(endpoints: list[dict[str, Any]], updated_at: str) -> dict[str, Any]:
     }
 
 
+CHOSEN_AT = {
+    name: datetime(2026, 3, 1, hour, tzinfo=UTC) for hour, name in enumerate(("main-db-1", "pending", "main-db-2"))
+}
+
+
 def test_failover_reports_target_changes_then_new_primary() -> None:
     steps = [
         ("main-db-1", "main-db-1", "Cluster in healthy state", 2),
@@ -285,7 +302,7 @@ def test_failover_reports_target_changes_then_new_primary() -> None:
         ("main-db-2", "main-db-2", "Failing over", 1),
         ("main-db-2", "main-db-2", "Cluster in healthy state", 2),
     ]
-    views = [postgres_view(_cluster(*step)) for step in steps]
+    views = [PostgresView.of(_cluster(*step)) for step in steps]
     events = [
         (change.kind, change.details.get("from"), change.details.get("to"), change.timestamp)
         for before, after in pairwise(views)
@@ -293,9 +310,9 @@ def test_failover_reports_target_changes_then_new_primary() -> None:
         if change.kind != record.CLUSTER_PHASE
     ]
     assert events == [
-        (record.FAILING_OVER, "main-db-1", "pending", "of pending"),
-        (record.FAILING_OVER, "main-db-1", "main-db-2", "of main-db-2"),
-        (record.NEW_PRIMARY, "main-db-1", "main-db-2", "of main-db-2"),
+        (record.FAILING_OVER, "main-db-1", "pending", CHOSEN_AT["pending"]),
+        (record.FAILING_OVER, "main-db-1", "main-db-2", CHOSEN_AT["main-db-2"]),
+        (record.NEW_PRIMARY, "main-db-1", "main-db-2", CHOSEN_AT["main-db-2"]),
     ]
 
 
@@ -308,8 +325,8 @@ def _cluster(primary: str, target: str, phase: str, ready: int) -> dict[str, Any
             "targetPrimary": target,
             "phase": phase,
             "readyInstances": ready,
-            "currentPrimaryTimestamp": f"of {primary}",
-            "targetPrimaryTimestamp": f"of {target}",
+            "currentPrimaryTimestamp": CHOSEN_AT[primary].isoformat(),
+            "targetPrimaryTimestamp": CHOSEN_AT[target].isoformat(),
         },
     }
 
@@ -338,5 +355,12 @@ def test_target_with_unknown_status_is_not_healthy() -> None:
     )
 )
 def test_malformed_objects_are_tolerated(obj: Any) -> None:
-    for view in (node_view, pod_view, slice_view, postgres_view):
+    for view in (NodeView.of, PodView.of, SliceView.of, PostgresView.of):
         view(obj if isinstance(obj, dict) else {})
+
+
+@pytest.mark.parametrize("stamp", ["0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59", "2026-99-99", "<b>"])
+def test_invalid_cluster_timestamp_is_ignored(stamp: str) -> None:
+    condition = {"type": "Ready", "status": "True", "lastTransitionTime": stamp}
+    node = NodeView.of({"metadata": {"name": "w1"}, "status": {"conditions": [condition]}})
+    assert diff_views({}, _by_name(node)) == [ClusterChange(record.NODE_READY, "w1")]

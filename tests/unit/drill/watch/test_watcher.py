@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,11 @@ CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")
 WAIT_SECONDS = 60.0
 
 
+CHANGED_AT = {
+    status: datetime(2026, 3, 1, hour, tzinfo=UTC) for hour, status in enumerate(("True", "False", "Unknown"))
+}
+
+
 def add_watched_kinds(api: MemoryApi) -> MemoryApi:
     api.resources = [NAMESPACES, NODES, PODS, SLICES, CLUSTERS]
     api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
@@ -48,7 +54,11 @@ def api() -> Iterator[MemoryApi]:
 def node(name: str = "w1", *, ready: bool) -> Object:
     return {
         "metadata": {"name": name},
-        "status": {"conditions": [{"type": "Ready", "status": str(ready), "lastTransitionTime": f"since {ready}"}]},
+        "status": {
+            "conditions": [
+                {"type": "Ready", "status": str(ready), "lastTransitionTime": CHANGED_AT[str(ready)].isoformat()}
+            ]
+        },
     }
 
 
@@ -83,7 +93,8 @@ def run_watcher(
     """Run a watcher, and yield its event log once the initial listing is complete."""
     path = directory / "record.jsonl"
     connected = [connect(server.access, FAIL_FAST_LIMITS) for server in apis]
-    with Recorder(path, time.monotonic()) as recorder, ClusterWatcher(recorder, connected, targets, 0.05) as watcher:
+    recorder = Recorder(path, time.monotonic())
+    with ClusterWatcher(recorder, connected, targets, 0.05) as watcher:
         assert watcher.wait_for_sync(WAIT_SECONDS) == ()
         yield EventLog(path)
 
@@ -92,7 +103,7 @@ def test_changes_are_recorded_immediately_with_cluster_timestamp(api: MemoryApi,
     with run_watcher(tmp_path, [api]) as log:
         api.put(NODES, node(ready=False))
         event = log.wait(record.NODE_NOT_READY)
-        assert (event.subject, event.timestamp, event.details) == ("w1", "since False", {})
+        assert (event.subject, event.timestamp, event.details) == ("w1", CHANGED_AT["False"], {})
         api.remove(NODES, node(ready=False))
         assert log.wait(record.NODE_NOT_READY, 2).details == {"removed": "yes"}
         assert len(log.events()) == 2
@@ -191,11 +202,11 @@ def test_expired_resource_version_triggers_relist(api: MemoryApi, tmp_path: Path
 def test_watcher_reports_unreachable_api_and_stops_cleanly(tmp_path: Path) -> None:
     with memory_api() as stopped:
         access = stopped.access
-    with Recorder(tmp_path / "record.jsonl", time.monotonic()) as recorder:
-        with ClusterWatcher(recorder, [connect(access, FAIL_FAST_LIMITS)]) as watcher:
-            assert watcher.wait_for_sync(0.1) == tuple(kind.name for kind in WATCHED_KINDS)
-            assert EventLog(tmp_path / "record.jsonl").wait(record.API_LOST).subject == access.server
-        assert not [thread for thread in threading.enumerate() if thread.name.startswith("follow")]
+    recorder = Recorder(tmp_path / "record.jsonl", time.monotonic())
+    with ClusterWatcher(recorder, [connect(access, FAIL_FAST_LIMITS)]) as watcher:
+        assert watcher.wait_for_sync(0.1) == tuple(WATCHED_KINDS)
+        assert EventLog(tmp_path / "record.jsonl").wait(record.API_LOST).subject == access.server
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("follow")]
 
 
 def test_load_balancer_targets_are_polled_and_errors_reported_once(api: MemoryApi, tmp_path: Path) -> None:
@@ -221,7 +232,7 @@ def test_load_balancer_targets_are_polled_and_errors_reported_once(api: MemoryAp
 
 def test_watcher_survives_full_disk(api: MemoryApi) -> None:
     full = Recorder(Path("/dev/full"), time.monotonic())
-    with full, ClusterWatcher(full, [connect(api.access, FAIL_FAST_LIMITS)]) as watcher:
+    with ClusterWatcher(full, [connect(api.access, FAIL_FAST_LIMITS)]) as watcher:
         assert watcher.wait_for_sync(WAIT_SECONDS) == ()
         api.put(NODES, node(ready=False))
         requests = len(api.requests)

@@ -1,0 +1,100 @@
+"""A cluster's level of high availability, from its node roles and its datastore."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.common.values import Value
+
+LEVEL_TITLES: Final = (
+    "a single node",
+    "one control plane, several workers",
+    "one control plane, several workers, a separate datastore",
+    "three servers with embedded etcd",
+    "dedicated etcd nodes",
+)
+_TOLERATED_FAILURES: Final = (
+    "no node loss; recovery depends on backups",
+    "the loss of a worker if workloads are spread, but not the loss of the control plane",
+    "the loss of a worker; cluster state also survives the loss of the control-plane node",
+    "the loss of any one node",
+    "the loss of any one node; the API server and etcd do not compete for resources",
+)
+_NEXT_STEPS: Final = (
+    ("add at least two workers, so that workloads can fail over", "taint the server to keep workloads off it"),
+    (
+        "move the datastore to its own machines: an external PostgreSQL, or etcd-only nodes",
+        "or go straight to level 3, as most small clusters do: add two servers with embedded etcd",
+    ),
+    (
+        "run three servers (always an odd number) with embedded etcd on different hosts",
+        "point agents and kubeconfigs at all servers: use a load balancer for the API, or round-robin DNS",
+    ),
+    (
+        "run etcd on three dedicated machines (disable-apiserver, disable-controller-manager, disable-scheduler)",
+        "run the control plane on at least two other machines (disable-etcd)",
+        "this only pays off under heavy API load; three servers tolerate the same failures",
+    ),
+    (),
+)
+MULTI_SERVER_TITLE: Final = "several servers, a separate datastore"
+"""Title of the variant of level 2 that also tolerates the loss of a server."""
+_MULTI_SERVER_TOLERATES: Final = "the loss of any one node, including a datastore node if the datastore is replicated"
+_MULTI_SERVER_NEXT_STEPS: Final = (
+    "make the datastore highly available: use PostgreSQL with automatic failover, or three etcd members",
+    "or run three servers (always an odd number) with embedded etcd on different hosts",
+)
+_MIN_HA_MEMBERS: Final = 3
+_SEPARATE_DATASTORE_LEVEL: Final = 2
+_EXTERNAL_DATASTORES: Final = frozenset({"external-etcd", "postgresql"})
+
+
+class AvailabilityLevel(Value):
+    """A cluster's level of high availability.
+
+    Attributes:
+        number: 0 to 4.
+        tolerates: the failures that the cluster tolerates.
+        reason: the observations that determine the level.
+        next: steps to the next level; empty at level 4.
+    """
+
+    number: int
+    title: str
+    tolerates: str
+    reason: str
+    next: tuple[str, ...]
+
+
+def determine_level(snapshot: AuditSnapshot) -> AvailabilityLevel:
+    """Return the availability level that follows from the node roles and the datastore type."""
+    nodes, servers, members = snapshot.nodes, snapshot.servers, snapshot.etcd_members
+    etcd_only = [node for node in members if not node.is_server]
+    number = 1
+    if len(nodes) <= 1:
+        number = 0
+    elif len(etcd_only) >= _MIN_HA_MEMBERS and len(servers) > 1:
+        number = 4
+    elif len(servers) >= _MIN_HA_MEMBERS and len(members) >= _MIN_HA_MEMBERS:
+        number = 3
+    elif (
+        etcd_only
+        or snapshot.datastore in _EXTERNAL_DATASTORES
+        or (len(servers) > 1 and not (members or snapshot.datastore))
+    ):
+        number = _SEPARATE_DATASTORE_LEVEL  # several servers without etcd imply an external datastore
+    title, tolerates, next_steps = LEVEL_TITLES[number], _TOLERATED_FAILURES[number], _NEXT_STEPS[number]
+    if number == _SEPARATE_DATASTORE_LEVEL and len(servers) > 1:
+        title, tolerates, next_steps = MULTI_SERVER_TITLE, _MULTI_SERVER_TOLERATES, _MULTI_SERVER_NEXT_STEPS
+    summary = f"nodes {len(nodes)}, control-plane nodes {len(servers)}, etcd members {len(members)}"
+    if snapshot.datastore:
+        summary += f"; datastore {snapshot.datastore}"
+    server_names = ", ".join(node.name for node in servers)
+    return AvailabilityLevel(
+        number=number,
+        title=title,
+        tolerates=tolerates,
+        reason=f"{summary} ({server_names})" if server_names else summary,
+        next=next_steps,
+    )

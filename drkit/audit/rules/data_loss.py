@@ -1,0 +1,66 @@
+"""Rules for data that could be lost although the backups work. ``drkit status`` judges the backups themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot
+from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, runbook_path
+from drkit.cluster.cnpg import CLUSTER_LABEL
+from drkit.common.values import Ref
+from drkit.sources.kinds import KINDS
+
+_STORAGE_RUNBOOK: Final = runbook_path("volumes")
+
+
+def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    on_one_disk = {volume.name for volume in snapshot.volumes if volume.local or volume.host_path}
+    replicated = {database.ref for database in snapshot.postgres if database.instances > 1}
+    for claim in snapshot.claims:
+        owner = Ref(claim.namespace, claim.labels.get(CLUSTER_LABEL, ""))
+        if claim.volume in on_one_disk and owner not in replicated:
+            yield AuditFinding(
+                subject=claim.subject,
+                message="the data exists only on the disk of one node",
+                fix=Fix(
+                    "replicate it in the application, or move it to a provider volume (hcloud-volumes) and back that up"
+                ),
+                data="everything since the last backup; the volume is also unavailable while the node is down",
+            )
+
+
+def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    for workload in snapshot.active_workloads:
+        for kind in KINDS.values():
+            if suggestion := kind.suggest_dump(workload, snapshot.sources):
+                yield AuditFinding(
+                    subject=workload.subject,
+                    message=suggestion.reason,
+                    fix=Fix("back it up with a dump", suggestion.settings, "drkit"),
+                    data="the entire database",
+                )
+
+
+def _check_single_provider(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
+    if snapshot.hetzner_resources("servers") and set(snapshot.vault_locations) == {"hetzner"}:
+        offsite = {"url": "ssh://<user>@<host>/./vault", "passphrase": {"env": "OFFSITE_PASSPHRASE"}}
+        yield AuditFinding(
+            subject="backups",
+            message="the cluster and all its backups are at Hetzner: a locked account blocks access to both",
+            fix=Fix(
+                "add a vault at another provider, or at home",
+                {"vaults": {"offsite": offsite}, "cluster": {"vaults": ["cluster", "offsite"]}},
+                "drkit",
+            ),
+            data="everything, if the account is lost",
+        )
+
+
+RULES: Final = (
+    AuditRule("volume-not-replicated", HIGH, "Data exists on only one node", _STORAGE_RUNBOOK, _check_unreplicated),
+    AuditRule("database-without-dump", HIGH, "A database has no dump", _STORAGE_RUNBOOK, _check_not_dumped, (BACKUPS,)),
+    AuditRule(
+        "one-provider", MEDIUM, "All copies are at one provider", runbook_path("backups"), _check_single_provider
+    ),
+)

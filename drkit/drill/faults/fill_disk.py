@@ -1,0 +1,91 @@
+"""The fault ``fill-disk``: fill a file system with one large file.
+
+The file survives a reboot, so its path is recorded in ``PERSISTENT_DIR`` for later cleanup.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import ClassVar
+
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import FaultContext, NodeFault
+from drkit.drill.resolved_scenario import Injection
+
+FILLER_SUFFIX = ".fill"
+_DISK_SLACK_BYTES = 4 * 1024 * 1024
+"""Tolerance for file system metadata and block rounding."""
+_FILL_SECONDS = 300.0
+_CHECK_DISK_SCRIPT = """
+path=$1 leave=$2
+[ -d "$path" ] || { echo "there is no directory $path"; exit 0; }
+kind=$(stat --file-system --format=%T "$path")
+free=$(df -B1 --output=avail "$path" | tail -n 1)
+[ "$free" -gt "$leave" ] || echo "its disk already has only $free bytes free"
+case $kind in
+    tmpfs)
+        # tmpfs uses memory.
+        available=$(awk '$1 == "MemAvailable:" {printf "%.0f", $2 * 1024}' /proc/meminfo)
+        [ $((free - leave)) -lt $((available / 2)) ] || echo "$path is in memory, and would take more than half of it"
+        ;;
+    *)
+        source=$(df --output=source "$path" | tail -n 1)
+        if systemd-detect-virt --quiet --container && [ "${source#/dev/loop}" = "$source" ]; then
+            echo "it is a container that shares the disk of $path with its host: give it a separate disk" \
+                "(drkit lab up --disk)"
+        fi
+        ;;
+esac
+"""
+_FILL_SCRIPT = """
+path=$1 leave=$2 file=$3 marker=$4
+umask 077
+mkdir -p "${marker%/*}" && printf '%s\\n' "$file" >"$marker" || exit 1
+size=$(($(df -B1 --output=avail "$path" | tail -n 1) - leave))
+[ "$size" -gt 0 ] || { echo "no free space to fill" >&2; exit 1; }
+# Without fallocate, write zeros. Running out of space while doing so is fine.
+fallocate --length "$size" "$file" 2>/dev/null || head -c "$size" /dev/zero >"$file" 2>/dev/null
+[ -s "$file" ] || { echo "$file could not be written" >&2; exit 1; }
+echo "$(stat --format=%s "$file")"
+"""
+_REMOVE_FILLER_SCRIPT = "rm -f {file} && rm -f {marker} && {{ rmdir {directory} 2>/dev/null || :; }}"
+_CONFIRM_DISK_SCRIPT = """
+[ -s "$2" ] || exit 0
+df -B1 --output=avail "$1" | tail -n 1
+"""
+
+
+class FillDisk(NodeFault):
+    """Fills a file system.
+
+    Options: ``path``, a directory on it; ``leave_bytes``, the space that remains for unprivileged users.
+    """
+
+    required_programs: ClassVar[tuple[str, ...]] = ("df", "stat", "head", "systemd-detect-virt")
+    reverted_message: ClassVar[str] = "the filler file was removed"
+    survives_reboot: ClassVar[bool] = True
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._path = str(self.options["path"])
+        self._leave_bytes = int(self.options.get("leave_bytes", 0))
+        self._file = f"{self._path.rstrip('/')}/{self.timer.unit}{FILLER_SUFFIX}"
+
+    def find_obstacle(self) -> str:
+        return "; ".join(self.query(_CHECK_DISK_SCRIPT, self._path, str(self._leave_bytes)).splitlines())
+
+    def revert_script(self) -> str:
+        file, marker, directory = map(shlex.quote, (self._file, self.marker_path, revert_timer.PERSISTENT_DIR))
+        return _REMOVE_FILLER_SCRIPT.format(file=file, marker=marker, directory=directory)
+
+    def inject(self) -> str:
+        size = self.timer.run_guarded(
+            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._file, self.marker_path, deadline=_FILL_SECONDS
+        )
+        return f"{self._file} has {size} bytes"
+
+    def confirm(self) -> str:
+        free_bytes = self.query(_CONFIRM_DISK_SCRIPT, self._path, self._file)
+        if not free_bytes or int(free_bytes) > self._leave_bytes + _DISK_SLACK_BYTES:
+            return ""
+        return f"{free_bytes} bytes are left on the disk of {self._path}"

@@ -1,0 +1,149 @@
+"""Resolve a scenario against the current state of the cluster, and run its safety checks. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from drkit.cluster.declared_patches import check_patches
+from drkit.cluster.lease import HeldLease
+from drkit.common.clock import SystemClock
+from drkit.common.findings import Finding
+from drkit.common.values import Ref
+from drkit.drill import history
+from drkit.drill.choose_targets import resolve_scenario
+from drkit.drill.cluster_health import HealthBaseline
+from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
+from drkit.drill.inject_faults import create_fault
+from drkit.drill.measurement import unreachable_services
+from drkit.drill.preconditions import (
+    affected_hosts,
+    collect_preconditions,
+    find_local_node,
+    find_mismatched_servers,
+    replication_problems,
+    unfinished_restores,
+)
+from drkit.drill.refusals import NO_WATCHDOG, Preconditions, find_refusals, is_forced
+from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
+from drkit.drill.target_cluster import DrillCluster
+from drkit.sources.kinds import backed_up_names
+from drkit.steps.target_lock import running_restores
+from drkit.vault.borg import open_vaults
+from drkit.vault.points.catalog import read_catalog
+from drkit.vault.points.signing import load_verifier
+
+
+@dataclass(frozen=True, kw_only=True)
+class DrillPlan:
+    """A drill that is ready to run, unless it is refused.
+
+    Attributes:
+        run: the drill's id.
+        faults: in the order of the drill's injections, like ``assessments``.
+        baseline: the cluster's health at planning time.
+        applied_patches: the numbers of the patches that must survive the drill.
+    """
+
+    run: str
+    drill: Drill
+    snapshot: ClusterSnapshot
+    faults: tuple[Fault, ...]
+    assessments: tuple[FaultAssessment, ...]
+    baseline: HealthBaseline
+    refusals: tuple[Finding, ...]
+    applied_patches: frozenset[int]
+
+
+def plan_drill(
+    cluster: DrillCluster, name: str, scenario: Scenario, forced: Collection[str], lease: HeldLease | None = None
+) -> DrillPlan:
+    """Return the plan for a scenario. ``lease`` is the cluster's lease, if this process holds it.
+
+    Raises:
+        PreflightFailed: the cluster is missing something that the scenario needs.
+        SourceFailed: the API or a node does not respond.
+    """
+    clock = SystemClock()
+    snapshot = _take_snapshot(cluster)
+    resolved = resolve_scenario(name, scenario, snapshot)
+    drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE))
+    run = history.reserve_run_name(name, clock) if lease else history.run_name(name, clock.now())
+    faults = _create_faults(cluster, snapshot, drill, run, forced)
+    assessments = tuple(fault.prepare() for fault in faults)
+    baseline = HealthBaseline(cluster.fail_fast_api, clock, cluster.target_health)
+    facts = _read_preconditions(cluster, snapshot, drill, assessments, baseline.capture(snapshot), lease)
+    patches = check_patches(cluster.kube, cluster.config.patches) if PATCHES_KEPT in drill.invariants else ()
+    return DrillPlan(
+        run=run,
+        drill=drill,
+        snapshot=snapshot,
+        faults=faults,
+        assessments=assessments,
+        baseline=baseline,
+        refusals=find_refusals(drill, facts),
+        applied_patches=frozenset(patch.number for patch in patches if patch.in_effect),
+    )
+
+
+def _take_snapshot(cluster: DrillCluster) -> ClusterSnapshot:
+    config = cluster.config
+    snapshot = ClusterSnapshot(
+        health=tuple(check.url for check in config.health),
+        # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
+        kubeconfig_server="" if config.cluster.kubeconfig == "ssh" else cluster.access.server,
+        only_database=Ref.parse(config.drills.database) if config.drills.database else None,
+    ).read(cluster.kube, SNAPSHOT_VIEWS)
+    return snapshot.with_balancer(cluster.target_health()) if cluster.target_health else snapshot
+
+
+def _create_faults(
+    cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill, run: str, forced: Collection[str]
+) -> tuple[Fault, ...]:
+    affected = affected_hosts(drill, cluster.config.drills.watchdog, snapshot.nodes)
+    context = FaultContext(
+        run=run,
+        cluster=cluster.name,
+        nodes=cluster.nodes,
+        servers=cluster.servers,
+        kube=cluster.kube,
+        power=cluster.power,
+        watchdog=cluster.watchdog and cluster.watchdog.avoiding(affected),
+        allow_unwatched=is_forced(NO_WATCHDOG, forced),
+        k3s_binary=cluster.config.drills.k3s_binary,
+        pod=cluster.own_pod,
+    )
+    return tuple(create_fault(injection, context, number) for number, injection in enumerate(drill.injections))
+
+
+def _read_preconditions(
+    cluster: DrillCluster,
+    snapshot: ClusterSnapshot,
+    drill: Drill,
+    assessments: tuple[FaultAssessment, ...],
+    problems: Sequence[Finding],
+    lease: HeldLease | None,
+) -> Preconditions:
+    config = cluster.config
+    general = collect_preconditions(
+        snapshot,
+        config.drills,
+        SystemClock().now(),
+        lab=cluster.in_lab,
+        api=cluster.fail_fast_api,
+        read_catalog=lambda: read_catalog(cluster.name, open_vaults(config), load_verifier(config)),
+        configured_sources=backed_up_names(config),
+        holder=lease.identity if lease else "",
+    )
+    return replace(
+        general,
+        assessments=assessments,
+        problems=(*problems, *replication_problems(cluster.kube, snapshot)),
+        nodes=tuple(cluster.nodes),
+        restores=(*running_restores(config.targets), *unfinished_restores(snapshot)),
+        local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
+        mismatched_servers=find_mismatched_servers(cluster.power, drill, assessments, snapshot.nodes),
+        unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, *cluster.tunnel_nodes(assessments)),
+    )

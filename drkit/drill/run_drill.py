@@ -1,0 +1,149 @@
+"""``run_drill()``: one scenario from start to finish."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from drkit import __version__
+from drkit.cluster.lease import HeldLease
+from drkit.cluster.sql.pod_client import PodClient
+from drkit.common import shutdown
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
+from drkit.common.values import Ref
+from drkit.drill import history
+from drkit.drill.cluster_health import check_patch_survival
+from drkit.drill.measurement import Measurement, ProbeContext
+from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
+from drkit.drill.plan_drill import DrillPlan, plan_drill
+from drkit.drill.probes import probe_database
+from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
+from drkit.drill.record import BeginEntry, RecordEntry, Recorder
+from drkit.drill.refusals import FORCEABLE, blocking_refusals
+from drkit.drill.request_paths import trace_request_paths
+from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE, Drill, RequestPath
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.target_cluster import DrillCluster, find_stand_ins
+from drkit.drill.verdict import Verdict
+
+_LAB_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
+"""Intervals for polling the load balancer. Hetzner allows 3600 requests per hour."""
+_LEDGER_SECONDS = 60.0
+"""How long replicas may take to catch up once the cluster is healthy."""
+
+
+def run_drill(
+    cluster: DrillCluster, name: str, scenario: Scenario, forced: Collection[str], lease: HeldLease, reporter: Reporter
+) -> Verdict:
+    """Plan a drill, run it unless it is refused, and judge its record. The drill stops if the lease is lost.
+
+    Raises:
+        PreflightFailed: the drill does not apply to the cluster, or was refused. Nothing was changed.
+        Interrupted: a signal arrived. The faults were reverted.
+        DrkitError: the drill failed. The faults were reverted.
+    """
+    plan = plan_drill(cluster, name, scenario, forced, lease)
+    _enforce_refusals(plan.refusals, forced, reporter)
+    paths = _trace_paths(cluster, plan, reporter)
+    record = history.record_path(plan.run)
+    with _probe_databases(cluster, plan.drill, reporter) as passwords:
+        components = DrillComponents(
+            faults=plan.faults,
+            measurement=_measurement(cluster, plan, passwords, lease),
+            problems=plan.baseline.problems,
+            node_problems=plan.baseline.node_problems,
+            final_entries=partial(_final_entries, cluster, plan),
+            concurrent_job=partial(run_concurrently, plan.drill.during, cluster.config_file),
+        )
+        try:
+            run_phases(record, _begin_entry(cluster, plan, paths), components, reporter)
+        finally:
+            verdict = history.report_drill(record)  # also for a drill that ended early
+    return verdict
+
+
+def _enforce_refusals(refusals: Sequence[Finding], forced: Collection[str], reporter: Reporter) -> None:
+    """Report warnings and overridden refusals, and raise if any refusal remains."""
+    blocking = blocking_refusals(refusals, forced)
+    for refusal in refusals:
+        if refusal not in blocking:
+            reporter.warn(f"forced, {refusal.code}: {refusal.message}" if refusal.is_failure else refusal.message)
+    if blocking:
+        options = dict.fromkeys(f"--force {refusal.code}" for refusal in blocking if refusal.code in FORCEABLE)
+        override = f"; to override: {' '.join(options)}" if options else ""
+        raise PreflightFailed(
+            "\n".join(f"{refusal.code}: {refusal.message}" for refusal in blocking), f"nothing was touched{override}"
+        )
+
+
+def _trace_paths(cluster: DrillCluster, plan: DrillPlan, reporter: Reporter) -> dict[str, RequestPath]:
+    try:
+        return trace_request_paths(cluster.kube, plan.snapshot, plan.drill)
+    except DrkitError as error:
+        reporter.warn(f"outages may stay unexplained: cannot trace the requests of the probes: {error.message}")
+        return {}
+
+
+@contextmanager
+def _probe_databases(cluster: DrillCluster, drill: Drill, reporter: Reporter) -> Iterator[dict[Ref, str]]:
+    """Create the probe databases for the context, and yield their passwords by PostgreSQL cluster."""
+
+    def drop(database: Ref) -> None:
+        try:
+            probe_database.drop_database(cluster.kube, database)
+        except DrkitError as error:
+            reporter.warn(f"{database}: could not drop the drill's database: {error.message}")
+
+    passwords = {}
+    with shutdown.reverting(), ExitStack() as stack:
+        for database in dict.fromkeys(probe.cluster for probe in drill.probes if probe.kind in SQL_KINDS):
+            stack.callback(drop, database)  # first: an interrupted creation must be cleaned up too
+            passwords[database] = probe_database.create_database(cluster.kube, database)
+        yield passwords
+
+
+def _begin_entry(cluster: DrillCluster, plan: DrillPlan, paths: Mapping[str, RequestPath]) -> BeginEntry:
+    return BeginEntry(
+        at=0.0,
+        run=plan.run,
+        started=SystemClock().now(),
+        drill=plan.drill,
+        version=__version__,
+        cluster=cluster.name,
+        lab=cluster.in_lab,
+        stand_ins=find_stand_ins(plan.snapshot.workloads),
+        paths=paths,
+    )
+
+
+def _measurement(cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref, str], lease: HeldLease) -> Measurement:
+    address = cluster.config.drills.address or ""
+    return Measurement(
+        probes=plan.drill.probes,
+        context=ProbeContext(plan.run, cluster.access, address, passwords, *cluster.tunnel_nodes(plan.assessments)),
+        apis=cluster.apis,
+        targets=cluster.target_health,
+        poll_interval=_LAB_POLL_SECONDS if cluster.in_lab else _PROVIDER_POLL_SECONDS,
+        lease_lost=lambda: lease.lost,
+        instances=[(ref, client) for ref in passwords for client in _instance_clients(cluster, plan, ref, "postgres")],
+    )
+
+
+def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
+    """Yield the rows of every write probe on every instance of its cluster, and the state of the patches."""
+    for probe in plan.drill.probes:
+        if probe.kind == SQL_WRITE:
+            clients = _instance_clients(cluster, plan, probe.cluster, probe.options["database"])
+            instances = [LedgerInstance(client.pod, client) for client in clients]
+            yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)
+    if PATCHES_KEPT in plan.drill.invariants:
+        yield check_patch_survival(cluster.kube, cluster.config.patches, plan.applied_patches, recorder)
+
+
+def _instance_clients(cluster: DrillCluster, plan: DrillPlan, ref: Ref, database: str) -> list[PodClient]:
+    postgres = next(view for view in plan.snapshot.postgres if view.ref == ref)
+    return [PodClient(cluster.kube, ref.namespace, pod, database) for pod in plan.snapshot.instances(postgres)]

@@ -1,0 +1,70 @@
+"""``drkit drill list``: the available scenarios and their last verdicts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from drkit.common.config.loader import find_config
+from drkit.common.errors import ConfigurationError
+from drkit.common.values import PreciseTimestamp, Value
+from drkit.drill import history
+from drkit.drill.scenario_files import ScenarioFile, find_scenarios, load_scenarios
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.verdict import Verdict
+
+
+class LastDrill(Value):
+    """The newest run of a scenario on this machine."""
+
+    run: str
+    started: PreciseTimestamp
+    cluster: str
+
+
+class ListedScenario(Value):
+    """A scenario. ``replaces_shipped`` is set if it overrides a bundled one."""
+
+    name: str
+    title: str
+    file: Path
+    last_verdict: str | None
+    last_run: LastDrill | None
+    suite: tuple[str, ...]
+    lab_only: bool
+    replaces_shipped: bool
+
+
+class ScenarioList(Value):
+    """The bundled scenarios and the user's own, sorted by name."""
+
+    scenarios: tuple[ListedScenario, ...]
+
+
+def list_scenarios(config_file: Path | None) -> ScenarioList:
+    """Return the scenarios. Without a configuration, these are the bundled ones."""
+    scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
+    verdicts = history.newest_verdicts()
+    listed = (_describe(entry, scenario, verdicts.get(entry.name)) for entry, scenario in scenarios)
+    return ScenarioList(scenarios=tuple(listed))
+
+
+def _describe(entry: ScenarioFile, scenario: Scenario, last: Verdict | None) -> ListedScenario:
+    return ListedScenario(
+        name=entry.name,
+        title=scenario.title,
+        file=entry.file,
+        last_verdict=last.outcome if last else None,
+        last_run=LastDrill(run=last.run, started=last.started, cluster=last.cluster) if last else None,
+        suite=scenario.suite,
+        lab_only=scenario.lab_only,
+        replaces_shipped=entry.replaces,
+    )
+
+
+def _find_optional_config(explicit: Path | None) -> Path | None:
+    if explicit is not None and not explicit.is_file():
+        raise ConfigurationError(f"{explicit}: no such file", "correct or omit --config")
+    try:
+        return find_config(explicit)
+    except ConfigurationError:
+        return None

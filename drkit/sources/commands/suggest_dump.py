@@ -1,0 +1,45 @@
+"""Recognize a database in a workload, and suggest the entry of ``command_sources`` that dumps it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from drkit.cluster.views.workload_views import ContainerView, WorkloadView
+from drkit.common.config.sections import source_matches
+from drkit.sources.commands.presets import preset_for_image, repository
+from drkit.steps.source_kind import SourceSuggestion
+
+_SQLITE_FILES: Final = {
+    "vaultwarden/server": "/data/db.sqlite3",
+    "louislam/uptime-kuma": "/app/data/kuma.db",
+    "home-assistant": "/config/home-assistant_v2.db",
+    "grafana/grafana": "/var/lib/grafana/grafana.db",
+}
+"""The database file of images that use SQLite by default."""
+_OTHER_DATABASE: Final = frozenset({"DATABASE_URL", "GF_DATABASE_TYPE", "GF_DATABASE_URL", "UPTIME_KUMA_DB_TYPE"})
+
+
+def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
+    """Return a suggestion if a container keeps a known database on a claim, and no source dumps it."""
+    if any(source_matches(source, f"command/{workload.ref}") for source in sources):
+        return None
+    for container in workload.containers:
+        entry = _preset_settings(container)
+        claims = [workload.claims[mount.name] for mount in container.volume_mounts if mount.name in workload.claims]
+        if entry and claims:
+            has_files = any(f"volumes/{workload.namespace}/{claim}" in sources for claim in claims)
+            state = "backed up as files only, which may be inconsistent" if has_files else "not backed up"
+            settings = {"command_sources": [{"workload": str(workload.ref), **entry}]}
+            return SourceSuggestion(f"its {entry['preset']} database is {state}", settings)
+    return None
+
+
+def _preset_settings(container: ContainerView) -> dict[str, str]:
+    if preset := preset_for_image(container.image):
+        return {"preset": preset}
+    if not any(variable.name in _OTHER_DATABASE for variable in container.env):
+        for name, path in _SQLITE_FILES.items():
+            if f"/{repository(container.image)}".endswith(f"/{name}"):
+                return {"preset": "sqlite", "path": path}
+    return {}
