@@ -18,7 +18,7 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
-from drkit.service.monitor.prometheus import FAMILIES
+from drkit.service.monitor.prometheus import FAMILIES, LABELS
 from tests.support import ROOT
 from tests.support.prometheus import program
 from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages
@@ -106,6 +106,7 @@ def test_queries_use_existing_metrics_and_labels(origin: str, query: str) -> Non
         assert name in FAMILIES, origin
         assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {
             "cluster",
+            *LABELS,
             *FAMILIES[name].labels,
         }, origin
 
