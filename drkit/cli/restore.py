@@ -84,8 +84,6 @@ def restore(
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
-    from drkit.cli.restore_output import reporting, show_plan, show_report
-    from drkit.restore import run
     from drkit.restore.request_checks import check_options
     from drkit.steps.request import RestoreRequest, parse_paths
     from drkit.vault.site import open_site
@@ -111,6 +109,11 @@ def restore(
     if not to:
         raise missing_target_error(config_file)
     site = open_site(config_file)
+    with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
+        from drkit.cli.restore_output import reporting, show_plan, show_report
+        from drkit.restore import open_backups, run
+
+        open_backups.import_restorers()
     if plan:
         with reporter() as progress:
             preview = (run.preview_resume if resume else run.preview_restore)(site, request, progress)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 from drkit.backup.prune import RESUME_PERIOD
-from drkit.common import process
 from drkit.common.config.model import Config
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
@@ -26,8 +25,6 @@ from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import (
     missing_point_warnings,
-    missing_points,
-    read_all_recorded_archives,
     require_point,
 )
 from drkit.vault.points.point import Point, SourceCopies
@@ -162,16 +159,10 @@ class Backups:
 
 def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Backups:
     """Read the catalog, and check that it has the points that the user expects."""
-    # Before the vaults are listed: a backup that ends in between would look missing.
-    recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
-    with process.thread_pool(1, "catalog") as pool:
-        listing = pool.submit(site.read_catalog, from_vault=request.from_vault)
-        _import_restorers()
-        catalog = listing.result()
-    catalog = replace(catalog, missing=missing_points(site.config.cluster.name, catalog, recorded, site.verifier))
+    catalog, has_records = site.list_backups(request.from_vault)
     for expected in request.expect_points:
         require_point(catalog, expected)
-    can_detect_rollback = request.expect_points or any(record.archives for record in recorded.values())
+    can_detect_rollback = request.expect_points or has_records
     if catalog.points and request.point == LATEST and not can_detect_rollback:
         reporter.note(
             f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
@@ -181,8 +172,10 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
     return Backups(config=site.config, vaults=vaults, verifier=site.verifier, catalog=catalog, reporter=reporter)
 
 
-def _import_restorers() -> list[Restorer]:
-    """Import what a restore without a cluster needs. That takes about as long as listing the vaults."""
+def import_restorers() -> list[Restorer]:
+    """Import now what a restore without a cluster would import on first use."""
+    import psycopg  # noqa: F401, PLC0415 - slow to import
+
     return [kind.restorer for kind in KINDS.values() if not kind.needs_cluster]
 
 

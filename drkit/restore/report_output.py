@@ -29,7 +29,8 @@ def save_report(report: RestoreReport) -> None:
 
 def prepare_report_page() -> None:
     """Compile the page's template while the steps run, so that this does not delay the end of a short restore."""
-    threading.Thread(target=compile_templates, args=(_TEMPLATE, "restore_waterfall.html", "macros.html")).start()
+    templates = (_TEMPLATE, "restore_waterfall.html", "restore_report.css", "page.html", "page.css", "macros.html")
+    threading.Thread(target=compile_templates, args=templates).start()
 
 
 def render_html(report: RestoreReport) -> str:

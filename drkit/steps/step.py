@@ -70,7 +70,7 @@ class Step(Value):
 
     action: ClassVar[str]
     title: ClassVar[str]
-    """What the step does, for the user. It may refer to a field as ``{name}``."""
+    """What the step does, for the user. It may refer to a field as ``{name}``; override ``describe`` for more."""
     category: ClassVar[StepCategory] = StepCategory.DATA
     limit: ClassVar[ConcurrencyLimit | None] = None
     always_run: ClassVar[bool] = False

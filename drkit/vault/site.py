@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from drkit.common import process
 from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
 from drkit.common.config.setup_names import require_own_name
@@ -16,7 +18,7 @@ from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, read_catalog
-from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.points.missing_archives import explain_missing_archives, missing_points, read_all_recorded_archives
 from drkit.vault.points.signing import Verifier, load_verifier
 
 
@@ -28,6 +30,7 @@ class Site:
     vaults: Mapping[str, BorgVault]
     verifier: Verifier
     file: Path
+    _read_ahead: dict[str, Future[tuple[Catalog, bool]]] = field(default_factory=dict, init=False, compare=False)
 
     def vault(self, name: str) -> BorgVault:
         """Return the vault that the user named.
@@ -66,6 +69,26 @@ class Site:
             listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
         )
         return listing.from_vault(from_vault) if from_vault else listing
+
+    def list_backups(self, from_vault: str) -> tuple[Catalog, bool]:
+        """Return the catalog with its missing points, and whether this machine has records that would reveal any."""
+        listing = self._read_ahead.pop(from_vault, None)
+        return listing.result() if listing else self._list_backups(from_vault)
+
+    @contextmanager
+    def reading_ahead(self, from_vault: str) -> Iterator[None]:
+        """Do the work of the next ``list_backups`` during the block."""
+        with process.thread_pool(1, "catalog") as pool:
+            self._read_ahead[from_vault] = pool.submit(self._list_backups, from_vault)
+            yield
+            self._read_ahead[from_vault].exception()  # wait inside the block, where a signal stops Borg
+
+    def _list_backups(self, from_vault: str) -> tuple[Catalog, bool]:
+        # Before the vaults are listed: a backup that ends in between would look missing.
+        recorded = read_all_recorded_archives(self.vaults, self.config.cluster.name)
+        catalog = self.read_catalog(from_vault=from_vault)
+        missing = missing_points(self.config.cluster.name, catalog, recorded, self.verifier)
+        return replace(catalog, missing=missing), any(record.archives for record in recorded.values())
 
 
 def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tuple[Config, Path]:

@@ -12,7 +12,7 @@ from drkit.cluster.sql.sql_session import Row
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.values import Ref
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
-from drkit.sources.postgres.restore import database_steps as database_actions
+from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateDatabase
 from tests.support.builders import source
 from tests.support.restore.step_runner import StepRunner, make_plan
@@ -71,7 +71,7 @@ class _DatabaseInUse:
 
 def test_non_empty_database_is_refused_again_on_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     """Existing tables must not be mistaken for a partial load."""
-    monkeypatch.setattr(database_actions, "PrimaryDestination", lambda *_: _DatabaseInUse())
+    monkeypatch.setattr(database_steps, "PrimaryDestination", lambda *_: _DatabaseInUse())
     sealed = source("database/postgres/main-db/shop", details=DETAILS)
     step = CreateDatabase(cluster=Ref("postgres", "main-db"), database="shop", source=sealed.name)
     for resumed in (False, True):

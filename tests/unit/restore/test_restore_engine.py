@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import os
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -27,11 +28,12 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
-from drkit.common.values import from_document, to_document
+from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProvisionedServer
 from drkit.restore.previous_restores import read_previous
 from drkit.restore.restore_report import RestoreReport, find_critical_path
-from drkit.sources.postgres.restore.database_steps import LoadDatabase
+from drkit.restore.traffic_cutover import UpdatedDns
+from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
 from drkit.steps import executor
 from drkit.steps.executor import ready_steps
 from drkit.steps.restore_journal import RestoreHistory, RunStatus, journal_paths, read_history
@@ -470,3 +472,23 @@ def test_retries_stop_when_another_step_has_failed() -> None:
     with pytest.raises(RestoreFailed):
         _run(_plan(_step("a"), _step("b")), {"a": fail, "b": interrupt})
     assert len(called) <= len(executor.RETRY_DELAYS)
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        CreatedCluster(cluster=Ref("shop", "db"), cloned=True, refused={"manifests/shop/poolers/a": "denied"}),
+        LoadedDatabase(missing=(("public.orders", 2),)),
+        UpdatedDns(addresses=("192.0.2.1",), records={"shop.example A": "changed"}),
+    ],
+)
+def test_results_and_undecodable_names_survive_the_journal(result: StepResult) -> None:
+    name = os.fsdecode(b"\xff")
+
+    def work(call: StepCall) -> StepResult:
+        call.warn(name)
+        call.partial(name, reason=name, retry=name)
+        return result
+
+    assert _run(_plan(_step(f"work {name}")), {"work": work}).warnings == (name,)
+    assert list(_history().results.values()) == [result]
