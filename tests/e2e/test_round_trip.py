@@ -133,9 +133,7 @@ def test_plan_lists_the_steps_and_changes_nothing(
         assert server.execute("select from pg_database where datname = %s", [target]).fetchone() is None
 
 
-def test_restore_writes_private_reports_and_gives_the_next_plan_estimates(
-    site: Site, small_database: str, absent_database: Callable[..., str]
-) -> None:
+def test_restore_writes_private_reports(site: Site, small_database: str, absent_database: Callable[..., str]) -> None:
     target = absent_database()
     site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")

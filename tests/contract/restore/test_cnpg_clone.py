@@ -12,7 +12,6 @@ import pytest
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
-from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, PODS, SECRETS
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
@@ -67,7 +66,7 @@ def test_another_collation_version_falls_back_to_dumps(
     memory_server.add(SECRETS, *(secret(f"main-db-{name}", **certificate) for name in ("server", "ca", "replication")))
     (tmp_path / "base.tar").touch()
     physical = {"file": str(tmp_path / "base.tar"), "image": "postgresql", "architecture": "any"}
-    roles = CreateRoles(source="globals", cluster=Ref(MAIN.namespace, MAIN.name))
+    roles = CreateRoles(source="globals", cluster=MAIN)
     runner = StepRunner(make_plan(), [source("globals", details={"physical": physical})])
     with start_server(lab_directory) as donor:
         donor.create(f"""create collation german (provider = icu, locale = 'de' {version});
@@ -80,7 +79,7 @@ def test_another_collation_version_falls_back_to_dumps(
     assert ["another version of the collation german" in text for text in runner.texts("warning")] == (
         [True] if version else []
     )
-    runner.results["postgres"] = CreatedCluster(cluster=Ref(MAIN.namespace, MAIN.name), cloned=cloned)
+    runner.results["postgres"] = CreatedCluster(cluster=MAIN, cloned=cloned)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CreateRoles, "run_on_server", lambda *_: None)
         assert runner.run(roles).skipped == (not version)

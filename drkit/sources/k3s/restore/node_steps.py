@@ -11,7 +11,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.text_format import join_host_port
-from drkit.common.values import Ref, Timestamp
+from drkit.common.values import Timestamp
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
@@ -169,14 +169,14 @@ class RemoveStaleObjects(Step):
             call.warn(message)
         for cluster in context.plan.pending.clusters:
             databases = planned_databases(context, cluster)
-            for warning in cnpg_recreate.remove_old_cluster(api, Ref(*cluster), databases, context.restore_id):
+            for warning in cnpg_recreate.remove_old_cluster(api, cluster, databases, context.restore_id):
                 call.warn(f"{cluster}: {warning}")
 
 
 def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
     pending, machines = context.plan.pending, context.shared(TargetMachines)
     claims = list_items(api, stale_objects.CLAIMS.path)
-    cnpg_claims = (cnpg_recreate.find_cluster_claims(Ref(*cluster), claims) for cluster in pending.clusters)
+    cnpg_claims = (cnpg_recreate.find_cluster_claims(cluster, claims) for cluster in pending.clusters)
     backup_time = context.sources[DATASTORE].ended
     assert backup_time is not None  # noqa: S101 - only a summary omits it
     return CleanupRequest(

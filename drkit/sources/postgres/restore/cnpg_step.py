@@ -74,7 +74,7 @@ class RecreateCluster(Step):
         if reason and not call.is_retry and may_omit_data(call, refused=True):
             return self._omit(call, f"its CRD or namespace was refused: {reason}")
         try:
-            cloned = create_or_clone(api, call, Ref(*self.cluster), replacement)
+            cloned = create_or_clone(api, call, self.cluster, replacement)
         except (KubeRefused, RestoreFailed) as error:
             if error.transient:
                 raise

@@ -58,7 +58,7 @@ class _ServerStep(Step):
         if self.cluster is None:
             return call.context.shared(_external_databases)[database]
         session = application_name(call.context.restore_id)
-        return PrimaryDestination(admin_api(call), Ref(*self.cluster), database, session)
+        return PrimaryDestination(admin_api(call), self.cluster, database, session)
 
 
 class CreateRoles(_ServerStep):
