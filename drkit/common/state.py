@@ -69,15 +69,6 @@ def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None
     sync_directory(path.parent)
 
 
-def read_strings(path: Path) -> dict[str, str]:
-    """Return the JSON object of strings in ``path``, or an empty dict if the file is missing or corrupt."""
-    try:
-        document = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-    return {str(key): str(value) for key, value in document.items()} if isinstance(document, dict) else {}
-
-
 def sync_directory(path: Path) -> None:
     """Make a rename or creation in ``path`` survive a power cut."""
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

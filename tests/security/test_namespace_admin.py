@@ -23,6 +23,7 @@ from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
+from drkit.common.values import Ref
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.sources.kinds import database_kinds, find_kind
@@ -224,7 +225,7 @@ def test_excess_rights_are_reported(extra: ApiPermission) -> None:
 )
 def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
     """Backup and restore use a volume only if its claimRef names the claim."""
-    key = ("attacker", "files")
+    key = Ref("attacker", "files")
     volume = test_volume_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
     with pytest.raises(SourceFailed, match="not bound"):
         volume_claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})

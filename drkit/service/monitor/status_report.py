@@ -29,12 +29,12 @@ from drkit.service.monitor.status_assessment import (
     LastVerification,
     StatusAssessment,
 )
+from drkit.sources.kinds import find_kind
 
 NEVER = "never"
 MAX_ROWS = 200
 
 _MAX_FINDINGS = 20
-_RESTORED_KINDS = ("database", "globals")
 _BRIEF_LINES = 10
 
 _STYLE = Path(__file__).with_name("status_report.css")
@@ -138,7 +138,7 @@ def _format_source_verification(assessment: StatusAssessment, source: SourceStat
     ago = format_ago(assessment, format_timestamp(source.verified_at) if source.verified_at else None)
     if source.verified_at is None:
         return ago
-    return f"{ago}, {'restored' if source.kind in _RESTORED_KINDS else 'read'}"
+    return f"{ago}, {'restored' if find_kind(source.kind).restores_to_verify else 'read'}"
 
 
 def _format_newest_point(assessment: StatusAssessment, source: SourceStatus) -> str:

@@ -24,7 +24,7 @@ from drkit.providers.hetzner import project, storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
-from drkit.sources.k3s import cluster_topology, details
+from drkit.sources.kinds import kind_of
 from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog, signing
@@ -63,8 +63,8 @@ class _NewestTopology:
         listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
         for point in listing.points:
             for source in point.complete_sources:
-                if source.name == details.TOPOLOGY:
-                    return cluster_topology.read_topology(vaults, source)
+                if topology := kind_of(source).restorer.read_topology(vaults, source):
+                    return topology
         if listing.problems:
             raise listing.problems[0]
         return {}

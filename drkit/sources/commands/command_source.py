@@ -12,11 +12,11 @@ from drkit.cluster.kube.api import KubeClient, Object, list_if_served
 from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import FilteredStream
+from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.workload_pod import find_workload_pod
-from drkit.sources.volumes.volume_claims import Claim
 from drkit.steps.source import SourceStream
 
 
@@ -57,10 +57,12 @@ class CommandSource:
         with pod.dump() as stream:
             yield _DumpStream(stream, facts, self.name, room)
 
-    def covered_claims(self) -> set[Claim]:
+    def covered_claims(self) -> set[Ref]:
         """Return the claims that need no other backup; none if the pod is not found."""
         try:
-            return {(self.entry.namespace, name) for name in find_workload_pod(self.api, self.entry).replaced_claims()}
+            return {
+                Ref(self.entry.namespace, name) for name in find_workload_pod(self.api, self.entry).replaced_claims()
+            }
         except SourceFailed:
             return set()
 

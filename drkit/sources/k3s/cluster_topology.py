@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
@@ -25,7 +25,7 @@ from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
 from drkit.sources.volumes.volume_claims import CLAIMS, VOLUMES, find_network_volumes
 from drkit.steps.source import SourceStream
-from drkit.vault.points.archive_reader import read_json_archive, stream_archive
+from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 
@@ -104,11 +104,6 @@ def topology_details(document: dict[str, Any]) -> TopologyDetails:
         counts={**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
         warnings=[f"topology: {name} could not be inspected: {reason}" for name, reason in document["missing"].items()],
     )
-
-
-def read_topology(vaults: Mapping[str, Vault], source: SourceEntry | None) -> dict[str, Any]:
-    """Return the backed-up topology, or an empty document if there is no such source."""
-    return {} if source is None else read_json_archive(vaults, source)
 
 
 def count_stored_resources(vault: Vault, source: SourceEntry) -> dict[str, int]:

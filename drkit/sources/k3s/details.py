@@ -6,8 +6,6 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.sources.postgres.details import DumpDetails
 from drkit.steps.source import Details
 
-TOPOLOGY = "topology"
-
 
 class DatastoreDetails(DumpDetails):
     """The details of a datastore. Only one in PostgreSQL has the fields of a dump."""

@@ -9,7 +9,7 @@ from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
-from drkit.sources.k3s.details import TOPOLOGY, DatastoreDetails, ServerFilesDetails, TopologyDetails
+from drkit.sources.k3s.details import DatastoreDetails, ServerFilesDetails, TopologyDetails
 from drkit.sources.postgres.kind import Databases
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -118,7 +118,7 @@ class ServerFiles(SourceKind[ServerFilesDetails]):
 class Topology(SourceKind[TopologyDetails]):
     """The nodes and the infrastructure around them."""
 
-    name = TOPOLOGY
+    name = "topology"
     details = TopologyDetails
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:

@@ -27,7 +27,7 @@ def check_volumes(config: Config, api: KubeApi) -> str:
 def _describe_claim(access: ClaimAccess) -> str:
     if node := access.node_name():
         return f"{access} on {node}"
-    namespace = access.claim[0]
+    namespace = access.claim.namespace
     required = [replace(permission, namespace=namespace) for permission in load_permissions(VOLUMES_RBAC_FILE)]
     if missing_permissions(access.api, required):
         raise SourceFailed(

@@ -31,9 +31,6 @@ from drkit.vault.points.descriptor import UncoveredVolume
 CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 
-Claim = tuple[str, str]
-"""A claim's namespace and name."""
-
 
 _IMAGE = "docker.io/rancher/mirrored-pause:3.6"
 """The sandbox image of k3s."""
@@ -52,39 +49,38 @@ class VolumePath:
     path: str
 
 
-def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Claim, tuple[str, ...]]:
+def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Ref, tuple[str, ...]]:
     """Return the vaults for each claim that ``volumes`` selects. A claim selected by name need not exist."""
     existing = list(claims)
-    vaults_by_claim: dict[Claim, tuple[str, ...]] = {}
+    vaults_by_claim: dict[Ref, tuple[str, ...]] = {}
     for entry in entries:
         for claim in _matching_claims(entry, existing):
             vaults_by_claim[claim] = tuple(dict.fromkeys((*vaults_by_claim.get(claim, ()), *entry.vaults)))
     return dict(sorted(vaults_by_claim.items()))
 
 
-def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Claim]:
+def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Ref]:
     if entry.claim is not None:
-        namespace, _, name = entry.claim.partition("/")
-        return [(namespace, name)]
+        return [Ref.parse(entry.claim)]
     return [
         claim_key(claim)
         for claim in claims
-        if claim_key(claim)[0] == entry.namespace and entry.labels.items() <= fields.labels(claim).items()
+        if claim_key(claim).namespace == entry.namespace and entry.labels.items() <= fields.labels(claim).items()
     ]
 
 
-def claim_key(claim: Object) -> Claim:
+def claim_key(claim: Object) -> Ref:
     """Return a claim's namespace and name."""
-    return claim["metadata"].get("namespace", ""), claim["metadata"]["name"]
+    return Ref(claim["metadata"].get("namespace", ""), claim["metadata"]["name"])
 
 
-def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Object]) -> VolumePath | None:
+def locate_volume(claim: Ref, claims: Mapping[Ref, Object], volumes: Mapping[str, Object]) -> VolumePath | None:
     """Return the node and path of a claim's local volume, or None for a volume that the kubelet mounts.
 
     Raises:
         SourceFailed: the claim is missing or unbound, or its volume is a block device.
     """
-    label = "/".join(claim)
+    label = str(claim)
     if claim not in claims:
         raise SourceFailed(f"claim {label} not found", "list the claims: kubectl get pvc -A")
     volume = volumes.get(fields.text(claims[claim], "spec", "volumeName"))
@@ -93,7 +89,7 @@ def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping
     if not is_bound(claims[claim], volume):
         raise SourceFailed(
             f"the claim {label} names the volume {volume['metadata']['name']}, which is not bound to it",
-            f"inspect the claim: kubectl describe pvc -n {claim[0]} {claim[1]}",
+            f"inspect the claim: kubectl describe pvc -n {claim.namespace} {claim.name}",
         )
     spec = volume.get("spec") or {}
     path = str((spec.get("local") or spec.get("hostPath") or {}).get("path") or "")
@@ -141,7 +137,7 @@ def find_uncovered_volumes(
     pods: Iterable[Object],
     stateful_sets: Iterable[Object],
     covered: Collection[Ref] | None,
-    backed_up: Collection[Claim] = (),
+    backed_up: Collection[Ref] = (),
 ) -> list[UncoveredVolume]:
     """Return the bound claims that no source covers, and the volumes that outlived their claim.
 
@@ -158,7 +154,7 @@ def find_uncovered_volumes(
         spec, key = claim.get("spec") or {}, claim_key(claim)
         existing.add(key)
         label = fields.labels(claim).get(CLUSTER_LABEL)
-        if (label and (covered is None or Ref(key[0], label) in covered)) or not spec.get("volumeName"):
+        if (label and (covered is None or Ref(key.namespace, label) in covered)) or not spec.get("volumeName"):
             continue
         if key in backed_up:
             continue
@@ -172,7 +168,7 @@ def find_uncovered_volumes(
     return sorted(result)
 
 
-def _build_volume(key: Claim, obj: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> UncoveredVolume:
+def _build_volume(key: Ref, obj: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> UncoveredVolume:
     capacity = fields.mapping(obj, "status", "capacity") or spec.get("capacity")
     size = capacity or fields.mapping(spec, "resources", "requests")
     return UncoveredVolume(
@@ -180,20 +176,20 @@ def _build_volume(key: Claim, obj: Object, spec: Mapping[str, Any], used_by: Ite
     )
 
 
-def _claim_ref(volume: Object) -> Claim | None:
+def _claim_ref(volume: Object) -> Ref | None:
     claim = volume["spec"].get("claimRef")
-    return (claim.get("namespace", ""), claim["name"]) if claim else None
+    return Ref(claim.get("namespace", ""), claim["name"]) if claim else None
 
 
-def _users_by_claim(pods: Iterable[Object]) -> dict[Claim, set[str]]:
+def _users_by_claim(pods: Iterable[Object]) -> dict[Ref, set[str]]:
     """Return the controllers, or standalone pods, that mount each claim."""
-    users: dict[Claim, set[str]] = {}
+    users: dict[Ref, set[str]] = {}
     for pod in pods:
         namespace, name = claim_key(pod)
         owner = next((ref for ref in pod["metadata"].get("ownerReferences") or [] if ref.get("controller")), None)
         user = f"{owner['kind']}/{owner['name']}" if owner else f"Pod/{name}"
         for claim in pod_claims(pod).values():
-            users.setdefault((namespace, claim), set()).add(user)
+            users.setdefault(Ref(namespace, claim), set()).add(user)
     return users
 
 
@@ -238,7 +234,7 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
         cluster = fields.labels(claim).get(CLUSTER_LABEL)
         yield NetworkVolume(
             name=fields.name(volume),
-            claim="/".join(claim_key(claim)),
+            claim=str(claim_key(claim)),
             driver=fields.text(volume, "spec", "csi", "driver"),
             handle=fields.text(volume, "spec", "csi", "volumeHandle") or fields.name(volume),
             dynamic="pv.kubernetes.io/provisioned-by" in fields.mapping(volume, "metadata", "annotations"),
@@ -253,9 +249,9 @@ def _claim_prefixes(stateful_set: Object) -> tuple[str, str, tuple[str, ...]]:
     return f"StatefulSet/{name}", namespace, tuple(f"{item['metadata']['name']}-{name}-" for item in templates)
 
 
-def _matches_template(claim: Claim, namespace: str, prefixes: tuple[str, ...]) -> bool:
-    return claim[0] == namespace and any(
-        claim[1].startswith(prefix) and claim[1].removeprefix(prefix).isdecimal() for prefix in prefixes
+def _matches_template(claim: Ref, namespace: str, prefixes: tuple[str, ...]) -> bool:
+    return claim.namespace == namespace and any(
+        claim.name.startswith(prefix) and claim.name.removeprefix(prefix).isdecimal() for prefix in prefixes
     )
 
 
@@ -280,15 +276,15 @@ class ClaimAccess:
     """Access to one claim. ``connect`` returns a node by its name, or None if its address is unknown."""
 
     api: KubeApi
-    claim: Claim
+    claim: Ref
     connect: Callable[[str], Node | None]
 
     def __str__(self) -> str:
-        return "/".join(self.claim)
+        return str(self.claim)
 
     @property
     def _pods_path(self) -> str:
-        return f"/api/v1/namespaces/{self.claim[0]}/pods"
+        return f"/api/v1/namespaces/{self.claim.namespace}/pods"
 
     def read(self) -> tuple[Object, VolumePath | None]:
         """Return the claim and the result of ``locate_volume``."""
@@ -345,7 +341,7 @@ class ClaimAccess:
 
     def _pods(self) -> list[Object]:
         pods = list_if_served(self.api, self._pods_path)
-        return [pod for pod in pods if self.claim[1] in pod_claims(pod).values()]
+        return [pod for pod in pods if self.claim.name in pod_claims(pod).values()]
 
     def _workload_pods(self) -> list[Object]:
         return [
@@ -390,7 +386,7 @@ class ClaimAccess:
             if error.status != HTTPStatus.CONFLICT:  # a conflict comes from a retry of this request
                 raise SourceFailed(
                     f"no pod mounts {self}, and drkit cannot start one: {error.message}",
-                    f"allow it: kubectl apply -n {self.claim[0]} -f {RBAC_DIRECTORY}/rbac-volumes.yaml;"
+                    f"allow it: kubectl apply -n {self.claim.namespace} -f {RBAC_DIRECTORY}/rbac-volumes.yaml;"
                     " for CronJobs, run drkit cronjobs render and apply the result",
                 ) from error
 
@@ -403,7 +399,8 @@ class ClaimAccess:
             return directory
         raise SourceFailed(
             f"the volume of {self} was not mounted within {_MOUNT_SECONDS:.0f} s",
-            f"check the events: kubectl get events -n {self.claim[0]} --field-selector involvedObject.name={name}",
+            f"check the events: kubectl get events -n {self.claim.namespace}"
+            f" --field-selector involvedObject.name={name}",
         )
 
     def _delete(self, name: str) -> None:

@@ -15,11 +15,12 @@ from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output
 from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes import volume_archive, volume_claims
 from drkit.sources.volumes.details import VolumeDetails
-from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.steps.source import Source, SourceStream
 from drkit.vault.points.descriptor import UncoveredVolume
 
@@ -38,7 +39,7 @@ class ClaimSource:
         node: returns a connection for a node name, or None if the node's address is unknown.
     """
 
-    claim: Claim
+    claim: Ref
     api: KubeApi
     node: Callable[[str], Node | None]
     vaults: Sequence[str] = ("cluster",)
@@ -47,7 +48,7 @@ class ClaimSource:
 
     @property
     def name(self) -> str:
-        return f"{KIND}/{'/'.join(self.claim)}"
+        return f"{KIND}/{self.claim}"
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:

@@ -40,7 +40,7 @@ CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)
 NODES = resource("nodes", "Node", namespaced=False)
 HOST = "kubernetes.io/hostname"
-NAME = ("docfast", "uploads")
+NAME = Ref("docfast", "uploads")
 
 
 @pytest.fixture(scope="module")
@@ -122,7 +122,7 @@ class Restore(StepRunner):
     def __init__(
         self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry, *, survived: bool = False
     ) -> None:
-        claim = Ref(*NAME)
+        claim = NAME
         plan = make_plan(
             LoadVolume(claim=claim, source=entry.name, survived=survived), VerifyVolume(claim=claim, source=entry.name)
         )
@@ -317,7 +317,7 @@ def test_unbound_claim_unknown_node_and_missing_claim_are_reported(cluster: Clus
     cluster.bind()
     with pytest.raises(SourceFailed, match="is on k3s-w1, which is not a node"):
         store_source(MemoryVault("cluster"), ClaimSource(NAME, connect(cluster.api.access), lambda _: None))
-    other = ClaimSource(("docfast", "other"), connect(cluster.api.access), {"k3s-w1": local_node}.get)
+    other = ClaimSource(Ref("docfast", "other"), connect(cluster.api.access), {"k3s-w1": local_node}.get)
     with pytest.raises(SourceFailed, match="claim docfast/other not found"):
         store_source(MemoryVault("cluster"), other)
 

@@ -160,7 +160,7 @@ def test_claims_of_backed_up_clusters_are_not_reported() -> None:
         ("elsewhere", "2Gi", "local-path")
     ]
     assert find_uncovered_volumes([], claims, [], [], None) == []
-    assert find_uncovered_volumes([], claims, [], [], {MAIN}, {("elsewhere", "main-db-1")}) == []
+    assert find_uncovered_volumes([], claims, [], [], {MAIN}, {Ref("elsewhere", "main-db-1")}) == []
 
 
 def test_uncovered_volume_names_its_workload() -> None:

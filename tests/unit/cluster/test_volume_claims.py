@@ -9,6 +9,7 @@ import pytest
 from drkit.cluster.kube.api import Object
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
+from drkit.common.values import Ref
 from drkit.sources.objects.restore.suspend_workloads import find_volume_users
 from drkit.sources.volumes import volume_claims
 from drkit.sources.volumes.volume_steps import choose_node
@@ -46,7 +47,7 @@ def test_claims_are_selected_by_name_and_labels() -> None:
 
 @pytest.mark.parametrize("spec", [{"hostPath": {"path": "/srv/pv/"}}, {"local": {"path": "/srv/pv"}}])
 def test_host_path_and_local_volumes_are_located(spec: Object) -> None:
-    key = ("a", "one")
+    key = Ref("a", "one")
     assert volume_claims.locate_volume(
         key, {key: claim(*key, "pv")}, {"pv": volume(**spec)}
     ) == volume_claims.VolumePath("w1", "/srv/pv")
@@ -61,7 +62,7 @@ def test_host_path_and_local_volumes_are_located(spec: Object) -> None:
     ],
 )
 def test_volume_without_a_clean_local_path_is_rejected(spec: Object) -> None:
-    key = ("a", "one")
+    key = Ref("a", "one")
     with pytest.raises(SourceFailed):
         volume_claims.locate_volume(key, {key: claim(*key, "pv")}, {"pv": volume(**spec)})
 
@@ -80,7 +81,7 @@ def test_workloads_that_mount_a_claim_are_found() -> None:
         workload("StatefulSet", "queue-2", volumeClaimTemplates=[{"metadata": {"name": "data"}}]),
         workload("Deployment", "other", template={"spec": {}}),
     ]
-    found = find_volume_users(workloads, [("a", "files"), ("a", "data-queue-0"), ("a", "data-queue-2-x")])
+    found = find_volume_users(workloads, [Ref("a", "files"), Ref("a", "data-queue-0"), Ref("a", "data-queue-2-x")])
     assert found == {("Deployment", "a", "web"), ("CronJob", "a", "clean"), ("StatefulSet", "a", "queue")}
 
 
@@ -100,4 +101,4 @@ def test_released_volume_of_a_recreated_claim_is_not_listed_when_claims_are_an_i
     released = {**volume(), "status": {"phase": "Released"}}
     assert volume_claims.find_uncovered_volumes([released], (), (), (), None)
     claims = iter([claim("a", "one", "new")])
-    assert not volume_claims.find_uncovered_volumes([released], claims, (), (), None, {("a", "one")})
+    assert not volume_claims.find_uncovered_volumes([released], claims, (), (), None, {Ref("a", "one")})

@@ -14,6 +14,7 @@ from drkit.cluster.kube.api import Object, Resource, perform_operation
 from drkit.cluster.kube.client import connect
 from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.errors import RestoreFailed
+from drkit.common.values import Ref
 from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
 from drkit.vault.points.descriptor import UncoveredVolume
@@ -98,7 +99,7 @@ OBJECTS = [
     make_object(stale_objects.VOLUMES, "network", spec={"csi": {}, "claimRef": {"namespace": "app", "name": "far"}}),
     make_object(stale_objects.CLAIMS, "far", spec={"volumeName": "network"}),
 ]
-SKIP_DB_CLAIM = CleanupRequest("restore-1", REQUEST.backup_time, frozenset({("app", "db-1")}))
+SKIP_DB_CLAIM = CleanupRequest("restore-1", REQUEST.backup_time, frozenset({Ref("app", "db-1")}))
 
 
 def planned_operations(*objects: Object, request: CleanupRequest = SKIP_DB_CLAIM) -> list[tuple[str, str]]:
@@ -140,7 +141,7 @@ def test_workload_mounting_a_restored_volume_is_suspended() -> None:
     mounts = {"spec": {"volumes": [{"name": "f", "persistentVolumeClaim": {"claimName": "files"}}]}}
     workload = make_object(DEPLOYMENTS, "media", spec={"replicas": 1, "template": mounts})
     request = CleanupRequest(
-        "restore-1", REQUEST.backup_time, SKIP_DB_CLAIM.ignored_claims, restored_claims=frozenset({("app", "files")})
+        "restore-1", REQUEST.backup_time, SKIP_DB_CLAIM.ignored_claims, restored_claims=frozenset({Ref("app", "files")})
     )
     assert ("patch", "Deployment app/media") in planned_operations(*OBJECTS, workload, request=request)
     assert ("patch", "Deployment app/media") not in planned_operations(*OBJECTS, workload)

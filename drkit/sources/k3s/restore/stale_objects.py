@@ -16,6 +16,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Operation, Resource
 from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
+from drkit.common.values import Ref
 from drkit.sources.objects.restore.suspend_workloads import (
     controller_identity,
     find_database_clients,
@@ -26,7 +27,7 @@ from drkit.sources.objects.restore.suspend_workloads import (
     select_workloads,
     suspend_patch,
 )
-from drkit.sources.volumes.volume_claims import Claim, affinity_hosts, find_uncovered_volumes
+from drkit.sources.volumes.volume_claims import affinity_hosts, find_uncovered_volumes
 from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]
@@ -88,10 +89,10 @@ class CleanupRequest:
 
     restore: str
     backup_time: datetime
-    ignored_claims: frozenset[Claim] = frozenset()
+    ignored_claims: frozenset[Ref] = frozenset()
     hosts: tuple[str, ...] = ()
     nodes: frozenset[str] = frozenset()
-    restored_claims: frozenset[Claim] = frozenset()
+    restored_claims: frozenset[Ref] = frozenset()
     replaced_volumes: frozenset[str] = frozenset()
     successors: Mapping[str, str] = field(default_factory=dict)
 

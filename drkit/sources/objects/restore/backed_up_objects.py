@@ -38,7 +38,6 @@ from drkit.sources.objects.restore.suspend_workloads import (
     object_identity,
     select_workloads,
 )
-from drkit.sources.volumes.volume_claims import Claim
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RestoreContext
 from drkit.target.machines import TargetMachines
@@ -125,7 +124,7 @@ class BackedUpObjects:
             "choose a recovery point whose manifests include it, or exclude its databases",
         )
 
-    def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Claim]) -> frozenset[ObjectIdentity]:
+    def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:
         """Return the workloads that must not start before the data is restored.
 
         Args:

@@ -19,7 +19,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import is_finished_job
 from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
-from drkit.sources.volumes.volume_claims import Claim
+from drkit.common.values import Ref
 
 _NO_NODE_LABEL: Final = "drkit.dev/suspended"
 """A label that no node has, so a DaemonSet that selects it runs nowhere."""
@@ -401,12 +401,12 @@ def _host_pattern(references: DatabaseReferences, namespace: str) -> re.Pattern[
     return re.compile(rf"(?<![A-Za-z0-9_.-])(?:{'|'.join(names)})(?![A-Za-z0-9_-])(?!\.(?!svc\b)[A-Za-z0-9])")
 
 
-def find_volume_users(workloads: Iterable[Object], claims: Collection[Claim]) -> set[ObjectIdentity]:
+def find_volume_users(workloads: Iterable[Object], claims: Collection[Ref]) -> set[ObjectIdentity]:
     """Return the workloads that mount one of the claims."""
     return {object_identity(workload) for workload in workloads if _mounts_claim(workload, claims)}
 
 
-def _mounts_claim(workload: Object, claims: Collection[Claim]) -> bool:
+def _mounts_claim(workload: Object, claims: Collection[Ref]) -> bool:
     namespace = workload["metadata"].get("namespace", "")
     names = {name for claim_namespace, name in claims if claim_namespace == namespace}
     volumes = pod_spec(workload).get("volumes") or []

@@ -28,7 +28,6 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
-from drkit.sources.volumes.volume_claims import Claim
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""
@@ -228,10 +227,10 @@ def find_dependents(
     )
 
 
-def find_cluster_claims(cluster: Ref, all_claims: Iterable[Object]) -> set[Claim]:
+def find_cluster_claims(cluster: Ref, all_claims: Iterable[Object]) -> set[Ref]:
     """Return the namespace and name of each claim that belongs to the cluster."""
     return {
-        (cluster.namespace, claim["metadata"]["name"])
+        Ref(cluster.namespace, claim["metadata"]["name"])
         for claim in all_claims
         if claim["metadata"].get("namespace") == cluster.namespace
         and (_has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster))
@@ -271,9 +270,9 @@ def _find_secret_names(value: Any) -> Iterator[str]:
         yield from _find_secret_names(item)
 
 
-def _claim_ref(volume: Object) -> Claim:
+def _claim_ref(volume: Object) -> Ref:
     reference = fields.mapping(volume, "spec", "claimRef")
-    return str(reference.get("namespace", "")), str(reference.get("name", ""))
+    return Ref(str(reference.get("namespace", "")), str(reference.get("name", "")))
 
 
 def plan_removal(

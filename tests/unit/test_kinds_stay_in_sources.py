@@ -1,0 +1,58 @@
+"""No code outside ``sources/`` names a kind of source. import-linter checks that none imports one."""
+
+import ast
+from collections.abc import Iterator
+
+import pytest
+
+from drkit.sources.kinds import KINDS
+from tests.support import ROOT
+
+NAMED_BY_THE_USER = {
+    ("cli/backup.py", "manifests"): "the argument of drkit backup",
+    ("common/config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
+    ("common/config/sections.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
+}
+OTHER_MEANINGS = {
+    ("common/config/model.py", "volumes"): "a key of drkit.yaml",
+    ("service/cronjobs/", "volumes"): "a key of drkit.yaml, and a field of a pod",
+    ("providers/", "volumes"): "Hetzner's block storage",
+    ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
+    ("cluster/views/cluster_view.py", "volumes"): "the PersistentVolumes of a cluster",
+    ("audit/rules/data_loss.py", "volumes"): "a runbook",
+    ("audit/rules/servers_and_etcd.py", "datastore"): "the live datastore",
+    ("cluster/kube/", "command"): "a field of Kubernetes",
+    ("cluster/k3s.py", "manifests"): "a directory of k3s",
+    ("common/sqlite_sandbox.py", "database"): "a temporary file",
+    ("drill/", "database"): "an option of a probe",
+    ("audit/runbook_pages.py", "database"): "a placeholder in the runbooks",
+    ("cli/init_dialog.py", "database"): "the label of a question",
+    ("cli/completion.py", "manifests"): "a mode of restore",
+    ("common/config/job_sections.py", "manifests"): "a mode of restore",
+    ("service/schedule/jobs.py", "manifests"): "a mode of restore",
+}
+
+
+def named_kinds(code: str) -> Iterator[str]:
+    """Yield each string that is the name of a kind, and the prefix of each that starts like the name of a source."""
+    for node in ast.walk(ast.parse(code)):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            kind, slash, _ = node.value.partition("/")
+            if kind in KINDS:
+                yield kind + slash
+
+
+@pytest.mark.parametrize("code", ['s.kind == "globals"', 'KINDS["topology"]', 'f"volumes/{x}"', 'X = {"datastore": 1}'])
+def test_each_way_of_naming_a_kind_is_found(code: str) -> None:
+    assert list(named_kinds(code))
+
+
+def test_only_the_listed_places_have_the_name_of_a_kind() -> None:
+    package, allowed = ROOT / "drkit", {*NAMED_BY_THE_USER, *OTHER_MEANINGS}
+    found = set()
+    for file in package.rglob("*.py"):
+        path = str(file.relative_to(package))
+        for name in () if path.startswith("sources/") else named_kinds(file.read_text(encoding="utf-8")):
+            listed = ((place, word) for place, word in allowed if word == name and path.startswith(place))
+            found.add(next(listed, (path, name)))
+    assert found == allowed
