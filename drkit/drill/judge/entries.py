@@ -1,19 +1,17 @@
-"""A record's entries, grouped by kind, stored compactly and independent of line order."""
+"""A record's entries, grouped by kind and independent of line order."""
 
 from __future__ import annotations
 
-from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from drkit.drill.record import (
     DONE,
-    FAILED,
     OK,
     TUNNEL,
-    UNKNOWN,
     BeginEntry,
     ClusterEvent,
     EndEntry,
@@ -28,9 +26,6 @@ from drkit.drill.record import (
 )
 
 E = TypeVar("E", bound=RecordEntry)
-_OUTCOMES = (OK, FAILED, UNKNOWN)
-_MAX_DISTINCT_ERRORS = 1 << 16
-"""Limit on distinct error messages per series. Messages that contain a timestamp would otherwise fill memory."""
 
 
 class SentRequest(NamedTuple):
@@ -82,69 +77,20 @@ class WriteAttempt(NamedTuple):
     timeline: int | None
 
 
-class PackedRequests:
-    """The requests of one series, packed into 35 bytes each."""
-
-    def __init__(self) -> None:
-        self.skipped: list[UnsentRequest] = []
-        self._due, self._sent, self._at = array("d"), array("d"), array("d")
-        self._numbers = array("q")
-        self._outcomes = array("b")
-        self._error_indexes, self._errors = array("H"), {"": 0}
-        self._first_failure: tuple[float, int, str] | None = None
-
-    def add(self, entry: ProbeResult) -> None:
-        """Add a request. The order does not matter."""
-        self._due.append(entry.due)
-        self._sent.append(entry.sent)
-        self._at.append(entry.at)
-        self._numbers.append(entry.number)
-        self._outcomes.append(_OUTCOMES.index(entry.outcome))
-        error = "" if entry.outcome == OK else entry.message
-        self._error_indexes.append(
-            self._errors.setdefault(error, len(self._errors)) if len(self._errors) < _MAX_DISTINCT_ERRORS else 0
-        )
-        if entry.outcome != OK:
-            failure = (entry.due, entry.number, error)
-            self._first_failure = min(self._first_failure or failure, failure)
-
-    def add_skipped(self, entry: SkippedRequest) -> None:
-        self.skipped.append(UnsentRequest(entry.due, entry.number, entry.at))
-
-    def __len__(self) -> int:
-        return len(self._numbers)
-
-    @property
-    def last_due(self) -> float:
-        """When the last request was due, or 0 if there is none."""
-        return max([*self._due, *(request.due for request in self.skipped)], default=0.0)
-
-    @property
-    def first_error(self) -> str:
-        """The error message of the first failed request, or an empty string."""
-        return self._first_failure[2] if self._first_failure else ""
-
-    def unpack(self) -> list[SentRequest]:
-        """Return all sent requests, sorted by when they were due."""
-        outcomes, messages = map(_OUTCOMES.__getitem__, self._outcomes), tuple(self._errors)
-        errors = (messages[index] for index in self._error_indexes)
-        packed = zip(self._due, self._numbers, self._sent, self._at, outcomes, errors, strict=True)
-        return sorted(map(SentRequest._make, packed))
-
-
 @dataclass(frozen=True)
 class GroupedEntries:
     """A record's entries by kind, in chronological order.
 
     Attributes:
-        requests: by probe name and whether the long-lived session was used.
+        requests: by probe name and whether the long-lived session was used, sorted by due time, like ``skipped``.
         writes: by probe name.
         last_at: the highest ``at`` of all entries.
     """
 
     begin: BeginEntry
     end: EndEntry | None
-    requests: Mapping[tuple[str, bool], PackedRequests]
+    requests: Mapping[tuple[str, bool], Sequence[SentRequest]]
+    skipped: Mapping[tuple[str, bool], Sequence[UnsentRequest]]
     writes: Mapping[str, Sequence[WriteAttempt]]
     phases: Sequence[FaultPhase]
     events: Sequence[ClusterEvent]
@@ -155,51 +101,57 @@ class GroupedEntries:
     last_at: float
 
 
-def group_entries(entries: Iterable[RecordEntry]) -> GroupedEntries:
-    """Group entries by kind. Requests are packed, so the record may be larger than memory.
+def group_entries(entries: Sequence[RecordEntry]) -> GroupedEntries:
+    """Group entries by kind.
 
     Raises:
         ValueError: there is not exactly one begin entry.
     """
-    requests: defaultdict[tuple[str, bool], PackedRequests] = defaultdict(PackedRequests)
-    writes: dict[str, list[WriteAttempt]] = {}
-    others: list[RecordEntry] = []
-    last_at = 0.0
-    for entry in entries:
-        last_at = max(last_at, entry.at)
-        if isinstance(entry, SkippedRequest):
-            requests[entry.probe, entry.session].add_skipped(entry)
-        elif isinstance(entry, ProbeResult):
-            requests[entry.probe, entry.session].add(entry)
-            if entry.row is not None:
-                attempt = WriteAttempt(entry.sent, entry.at, entry.row, entry.outcome, entry.server, entry.timeline)
-                writes.setdefault(entry.probe, []).append(attempt)
-        else:
-            others.append(entry)
-    # Break ties by content, so that line order does not matter.
-    others.sort(key=lambda entry: (entry.at, repr(entry)))
-    for attempts in writes.values():
-        attempts.sort(
-            key=lambda write: (write.sent, write.at, write.row, write.outcome, write.server, write.timeline or -1)
-        )
+    results = _of_kind(ProbeResult, entries)
+    others = [entry for entry in entries if not isinstance(entry, ProbeResult | SkippedRequest)]
+    others.sort(key=lambda entry: (entry.at, repr(entry)))  # ties go by content, so that line order does not matter
     begins = _of_kind(BeginEntry, others)
     if len(begins) != 1:
         raise ValueError("it has more than one begin entry" if begins else "it has no begin entry")
-    # If there are several end entries, an unsuccessful one wins.
-    end = max(_of_kind(EndEntry, others), key=lambda entry: (entry.outcome != DONE, entry.at), default=None)
     return GroupedEntries(
-        begins[0],
-        end,
-        requests,
-        writes,
+        begin=begins[0],
+        # If there are several end entries, an unsuccessful one wins.
+        end=max(_of_kind(EndEntry, others), key=lambda entry: (entry.outcome != DONE, entry.at), default=None),
+        requests=_sent_by_series(results),
+        skipped=_skipped_by_series(_of_kind(SkippedRequest, entries)),
+        writes=_writes_by_probe(results),
         phases=_of_kind(FaultPhase, others),
         events=_of_kind(ClusterEvent, others),
         steady=_of_kind(SteadyStateCheck, others),
         rows=_of_kind(InstanceRows, others),
         usage=_of_kind(ProberUsage, others),
         patches=next(iter(_of_kind(PatchSurvival, others)), None),
-        last_at=last_at,
+        last_at=max(entry.at for entry in entries),
     )
+
+
+def _sent_by_series(results: Iterable[ProbeResult]) -> dict[tuple[str, bool], list[SentRequest]]:
+    by_series = defaultdict(list)
+    for entry in results:
+        request = SentRequest(entry.due, entry.number, entry.sent, entry.at, entry.outcome, entry.message)
+        by_series[entry.probe, entry.session].append(request)
+    return {series: sorted(requests) for series, requests in by_series.items()}
+
+
+def _skipped_by_series(skipped: Iterable[SkippedRequest]) -> dict[tuple[str, bool], list[UnsentRequest]]:
+    by_series = defaultdict(list)
+    for entry in skipped:
+        by_series[entry.probe, entry.session].append(UnsentRequest(entry.due, entry.number, entry.at))
+    return {series: sorted(requests) for series, requests in by_series.items()}
+
+
+def _writes_by_probe(results: Iterable[ProbeResult]) -> dict[str, list[WriteAttempt]]:
+    by_probe = defaultdict(list)
+    for entry in results:
+        if entry.row is not None:
+            attempt = WriteAttempt(entry.sent, entry.at, entry.row, entry.outcome, entry.server, entry.timeline)
+            by_probe[entry.probe].append(attempt)
+    return {probe: sorted(attempts, key=attrgetter("sent", "at", "row")) for probe, attempts in by_probe.items()}
 
 
 def _of_kind(kind: type[E], entries: Iterable[RecordEntry]) -> list[E]:

@@ -60,7 +60,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     Raises:
         ValueError: the entries are not a valid drill record.
     """
-    grouped = group_entries(entries)
+    grouped = group_entries(list(entries))
     begin, drill = grouped.begin, _with_control_probe(grouped.begin.drill)
     ended = grouped.last_at if grouped.end is None else grouped.end.at
     history, events = build_fault_history(drill, grouped.phases), time_events(begin, grouped.events)
@@ -114,17 +114,15 @@ def _with_control_probe(drill: Drill) -> Drill:
 def _judge_series(
     drill: Drill, grouped: GroupedEntries, history: FaultHistory, causes: OutageCauses, ended: float
 ) -> tuple[list[ProbeSeries], list[Finding]]:
-    """Judge the series one by one, so that only one is unpacked in memory at a time."""
     results: list[ProbeSeries] = []
     findings: list[Finding] = []
     since = -math.inf if history.first_sent is None else history.first_sent
     times = find_run_times(drill, grouped, history, ended)
     baselines: dict[str, float] = {}
     for spec in expected_series(drill):
-        packed = grouped.requests.get((spec.probe.name, spec.session))
-        requests = packed.unpack() if packed else []
-        skipped = sorted(packed.skipped) if packed else []
-        findings += validate_series(spec, requests, skipped, packed.first_error if packed else "", times)
+        requests = grouped.requests.get((spec.probe.name, spec.session), ())
+        skipped = grouped.skipped.get((spec.probe.name, spec.session), ())
+        findings += validate_series(spec, requests, skipped, times)
         latencies = sorted(request.at - request.due for request in requests if request.ok and request.at <= since)
         baseline = percentile(latencies, _BASELINE_PERCENTILE)
         # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.

@@ -95,14 +95,14 @@ def find_run_times(drill: Drill, grouped: GroupedEntries, faults: FaultHistory, 
 
 
 def _last_due(grouped: GroupedEntries) -> float:
-    return max((packed.last_due for packed in grouped.requests.values()), default=0.0)
+    series: list[Sequence[SentRequest | UnsentRequest]] = [*grouped.requests.values(), *grouped.skipped.values()]
+    return max((requests[-1].due for requests in series), default=0.0)
 
 
 def validate_series(
     spec: ExpectedSeries,
     requests: Sequence[SentRequest],
     skipped: Sequence[UnsentRequest],
-    first_error: str,
     times: RunTimes,
 ) -> Iterator[Finding]:
     """Yield findings about the validity of a series. ``requests`` and ``skipped`` are sorted by due time."""
@@ -111,9 +111,8 @@ def validate_series(
         return
     yield from _check_gaps(spec, requests, skipped, times)
     if spec.probe.kind == CONTROL:
-        failed = sum(not request.ok for request in requests)
-        if failed:
-            detail = f"{failed} of {len(requests)} times{f' ({first_error})' if first_error else ''}"
+        if errors := [request.error for request in requests if not request.ok]:
+            detail = f"{len(errors)} of {len(requests)} times{f' ({errors[0]})' if errors[0] else ''}"
             yield invalid(f"the control probe failed {detail}: the problem is on this machine")
         latency = percentile(sorted(request.at - request.due for request in requests if request.ok), 0.99)
         if latency >= spec.probe.every:
