@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from drkit.common import process, state
 from drkit.common.clock import Clock
 from drkit.common.errors import ClusterBusy, UsageError
+from drkit.common.redaction import mask
 from drkit.common.state import state_dir
 from drkit.common.state_files import StateFile
 from drkit.drill.judge.judge import judge_record
@@ -122,22 +123,22 @@ def report_drill(record: Path | None) -> Verdict:
     except ValueError as error:
         reason = "an entry has another format" if isinstance(error, ValidationError) else error
         raise UsageError(f"{path} is not a drill record: {reason}", _RECORD_HINT) from error
-    return verdict.replace(files=_write_reports(path, verdict, entries))
+    try:
+        return verdict.replace(files=write_reports(path, verdict, entries))
+    except OSError as error:
+        raise UsageError(
+            f"{path}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
+        ) from error
 
 
-def _write_reports(record: Path, verdict: Verdict, entries: Sequence[RecordEntry]) -> DrillFiles:
-    """Write both reports. They need no masking, because the record is masked."""
+def write_reports(record: Path, verdict: Verdict, entries: Sequence[RecordEntry]) -> DrillFiles:
+    """Write the verdict and its page next to the record. Raises ``OSError``."""
     run = record.name.removesuffix(RECORD_SUFFIX)
     files = DrillFiles(
         record=record, verdict=record.with_name(run + VERDICT_SUFFIX), page=record.with_name(f"{run}.html")
     )
-    try:
-        verdict_file(files.verdict).write(verdict)
-        state.write_durably(files.page, render_verdict_page(verdict, entries))
-    except OSError as error:
-        raise UsageError(
-            f"{record}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
-        ) from error
+    verdict_file(files.verdict).write(verdict)
+    state.write_durably(files.page, mask(render_verdict_page(verdict, entries)))
     return files
 
 

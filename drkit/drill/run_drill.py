@@ -17,12 +17,13 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.drill import history
 from drkit.drill.cluster_health import check_patch_survival
+from drkit.drill.judge.judge import judge_record
 from drkit.drill.measurement import Measurement, ProbeContext
 from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
 from drkit.drill.plan_drill import DrillPlan, plan_drill
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
-from drkit.drill.record import BeginEntry, RecordEntry, Recorder
+from drkit.drill.record import BeginEntry, RecordEntry, Recorder, read_record
 from drkit.drill.refusals import FORCEABLE, blocking_refusals
 from drkit.drill.request_paths import trace_request_paths
 from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE, Drill, RequestPath
@@ -61,9 +62,11 @@ def run_drill(
         )
         try:
             run_phases(record, _begin_entry(cluster, plan, paths), components, reporter)
-        finally:
-            verdict = history.report_drill(record)  # also for a drill that ended early
-    return verdict
+        finally:  # a drill that ended early gets its reports too
+            entries = read_record(record)
+            verdict = judge_record(entries)
+            files = history.write_reports(record, verdict, entries)
+    return verdict.replace(files=files)
 
 
 def _enforce_refusals(refusals: Sequence[Finding], forced: Collection[str], reporter: Reporter) -> None:

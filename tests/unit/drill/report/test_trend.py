@@ -86,7 +86,7 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     path = tmp_path / f"{example.RUN}.jsonl"
     record_journal(path).extend(example.entries())
     verdict = example.lost()
-    written = history._write_reports(path, verdict, record.read_record(path))
+    written = history.write_reports(path, verdict, record.read_record(path))
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
@@ -120,7 +120,7 @@ def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None
     builder = record_builder.typical_drill()
     path = builder.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
     verdict = judge_record(record.read_record(path))
-    written = history._write_reports(path, verdict, record.read_record(path))
+    written = history.write_reports(path, verdict, record.read_record(path))
     assert history.verdict_file(written.verdict).read() == verdict
     assert [(requirement.name, requirement.met) for requirement in verdict_text.list_requirements(verdict)][-3:] == [
         ("promoted", True),
