@@ -8,7 +8,7 @@ from datetime import datetime
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from drkit.cluster import lease
-from drkit.cluster.kube.api import KubeApi, KubeClient
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeApi, KubeClient
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.pod_client import PodClient
@@ -16,7 +16,6 @@ from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.cluster.views.node_view import NodeView
 from drkit.cluster.views.pod_view import BudgetView, PodView
-from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.findings import Finding

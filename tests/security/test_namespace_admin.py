@@ -15,9 +15,8 @@ import yaml
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
-from drkit.cluster.kube.api import KubeClient, Object
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeClient, Object
 from drkit.cluster.kube.client import connect
-from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.check_runner import run_check
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret

@@ -20,6 +20,8 @@ FIELD_MANAGER = "drkit"
 RBAC_DIRECTORY: Final = Path(__file__).parent.parent
 """Where the ``rbac*.yaml`` files are installed, so that a hint works from any directory."""
 
+SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"
+"""Marks a workload or pooler that a restore has suspended."""
 DRKIT_LABELS: Final = {"app.kubernetes.io/name": "drkit"}
 """The label on all of drkit's objects."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any, Final
 
 from drkit.cluster.kube.api import Object, Resource
@@ -40,9 +40,6 @@ class ObjectChange:
     name: str
     change: str
     fields: tuple[FieldChange, ...] = ()
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 def diff_objects(old: Iterable[TypedObject], new: Iterable[TypedObject]) -> tuple[ObjectChange, ...]:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.view import Items, LabelSelector, ObjectView, Strings, View, api_resource, at
+from drkit.cluster.views.view import IsSet, Items, LabelSelector, ObjectView, Strings, View, api_resource, at
 from drkit.common.values import Ref
 
 NAME_LABEL = "app.kubernetes.io/name"
-SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"
-"""Marks a workload or pooler that a restore has suspended."""
 _WEB_PORTS = frozenset({80, 443})
 _INGRESS_CONTROLLERS = frozenset(
     {"traefik", "ingress-nginx", "haproxy-ingress", "kubernetes-ingress", "contour", "envoy"}
@@ -61,6 +58,7 @@ class PodVolume(View):
 
     name: str = ""
     claim: str = at("persistentVolumeClaim.claimName", default="")
+    ephemeral: IsSet = False
     secret: str = at("secret.secretName", default="")
     config_map: str = at("configMap.name", default="")
 

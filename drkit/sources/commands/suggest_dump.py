@@ -24,10 +24,11 @@ def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSugg
     """Return a suggestion if a container keeps a known database on a claim, and no source dumps it."""
     if any(source_matches(source, f"command/{workload.ref}") for source in sources):
         return None
+    ephemeral = {volume.name for volume in workload.volumes if volume.ephemeral}
     for container in workload.containers:
         entry = _preset_settings(container)
         claims = [workload.claims[mount.name] for mount in container.volume_mounts if mount.name in workload.claims]
-        if entry and claims:
+        if entry and (claims or any(mount.name in ephemeral for mount in container.volume_mounts)):
             has_files = any(f"volumes/{workload.namespace}/{claim}" in sources for claim in claims)
             state = "backed up as files only, which may be inconsistent" if has_files else "not backed up"
             settings = {"command_sources": [{"workload": str(workload.ref), **entry}]}

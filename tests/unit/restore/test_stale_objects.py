@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.kube.api import Object, Resource, perform_operation
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object, Resource, perform_operation
 from drkit.cluster.kube.client import connect
-from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore import cluster_api, stale_objects

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.kube.api import Object
-from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object
 from drkit.sources.objects.restore import suspend_workloads
 from drkit.sources.objects.restore.suspend_workloads import (
     DatabaseReferences,

@@ -16,9 +16,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object
 from drkit.cluster.kube.restorable import is_finished_job
-from drkit.cluster.views.workload_views import SUSPENDED_ANNOTATION
 from drkit.common.values import Ref
 
 _NO_NODE_LABEL: Final = "drkit.dev/suspended"
