@@ -178,7 +178,7 @@ def test_replicas_runbook_scales_up_coredns(runbook_lab: RunbookLab) -> None:
 
 
 def test_audit_reports_the_rules_it_could_not_check(runbook_lab: RunbookLab) -> None:
-    live, _ = runbook_lab.run_runbook("audit-incomplete")
+    (live,) = runbook_lab.run_runbook("audit-incomplete")
     assert "NOT CHECKED" in live.out
 
 
