@@ -118,7 +118,7 @@ def state_after_rollout(cluster: Plane, before: SampleCluster, patched: list[Aud
         for obj in after.objects(KINDS[finding.fix.patch["kind"]]):
             if (obj["metadata"]["namespace"], obj["metadata"]["name"]) == (namespace, name):
                 reschedule(after, {**obj, "kind": finding.fix.patch["kind"]})  # list items have no kind field
-    return after
+    return replace(after)
 
 
 def paste_into_shell(cluster: Plane, line: str) -> None:
