@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 from drkit import __version__
 from drkit.cluster.lease import HeldLease
@@ -62,11 +63,17 @@ def run_drill(
         )
         try:
             run_phases(record, _begin_entry(cluster, plan, paths), components, reporter)
-        finally:  # a drill that ended early gets its reports too
-            entries = read_record(record)
-            verdict = judge_record(entries)
-            files = history.write_reports(record, verdict, entries)
-    return verdict.replace(files=files)
+        except BaseException:
+            with suppress(OSError, ValueError):  # the record may be empty, and the first error is the one to report
+                _judge_and_report(record)
+            raise
+        return _judge_and_report(record)
+
+
+def _judge_and_report(record: Path) -> Verdict:
+    entries = read_record(record)
+    verdict = judge_record(entries)
+    return verdict.replace(files=history.write_reports(record, verdict, entries))
 
 
 def _enforce_refusals(refusals: Sequence[Finding], forced: Collection[str], reporter: Reporter) -> None:

@@ -21,6 +21,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.common.errors import Interrupted
 from drkit.sources.k3s.restore.stale_objects import PODS
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
@@ -227,3 +228,17 @@ def test_plan_of_a_refused_drill_is_not_ready_unless_forced(cluster: DrillCluste
     forced = CliRunner().invoke(app, [*plan, "--force", force])
     assert (forced.exit_code, "NOT READY" in forced.stdout, "\nrefused, " in forced.stdout) == (0, False, False)
     assert "\nforced, backup-age: " in forced.stdout
+
+
+def test_interruption_before_the_first_entry_is_reported_as_such(
+    cluster: DrillCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(record: Path, *_: object) -> None:
+        record.touch()
+        raise Interrupted("interrupted")
+
+    monkeypatch.setattr("drkit.drill.run_drill.run_phases", interrupt)
+    cluster.write_scenario()
+    options = ["--config", str(cluster.directory / "drkit.yaml"), "--force", "backup-age"]
+    result = CliRunner().invoke(app, ["drill", "run", "page-lost", *options])
+    assert (result.exit_code, cluster.holder()) == (INTERRUPTED, "")
