@@ -51,8 +51,8 @@ class View(Value):
 
     @classmethod
     def of(cls, document: object) -> Self:
-        """Return the view of a document of any shape."""
-        return cls.model_validate(document if isinstance(document, dict) else {})
+        """Return the view of a document of any shape. A stray key with a field's name does not fill that field."""
+        return cls.model_validate(document if isinstance(document, dict) else {}, by_name=False)
 
     @field_validator("*", mode="wrap")
     @classmethod

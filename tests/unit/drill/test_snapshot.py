@@ -157,3 +157,8 @@ def test_a_malformed_value_costs_only_itself() -> None:
         {"zone": "fsn1"},
         (NodeTaint(key="a"),),
     )
+
+
+def test_an_absent_field_is_not_filled_from_another_place() -> None:
+    node = NodeView.of({"metadata": {"name": "w1"}, "labels": {"node-role.kubernetes.io/etcd": "true"}, **READY})
+    assert (node.name, node.ready, node.is_etcd_member) == ("w1", False, False)
