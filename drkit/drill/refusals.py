@@ -25,8 +25,7 @@ from drkit.drill.resolved_scenario import (
     DNS,
     NOTHING_LOST,
     PROMOTED,
-    SQL_READ,
-    SQL_WRITE,
+    SQL_KINDS,
     VIA_AFFECTED,
     Drill,
     Injection,
@@ -42,7 +41,7 @@ ALL = "all"
 """Stands for all of ``FORCEABLE``."""
 DRAIN, DELETE_POD = "drain", "delete-pod"
 _ETCD_SAFE_FAULTS = frozenset({DELETE_POD, DRAIN, "cordon", "detach", "block-client", "isolate-from-api"})
-TUNNELED_KINDS = frozenset({SQL_READ, SQL_WRITE, DNS})
+TUNNELED_KINDS = SQL_KINDS | {DNS}
 """The probe kinds whose endpoints are internal to the cluster."""
 _BOOT_SECONDS = 60.0
 """A server counts as affected for this long after power-on, until its etcd member has rejoined."""

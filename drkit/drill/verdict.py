@@ -176,7 +176,6 @@ class Verdict(Value):
         series: in the drill's order, new connections before the session, the control probe last.
         ended: when the record ends.
         expect: the drill's expected events.
-        invariants: the drill's invariants.
         patches: None unless the drill requires ``patches kept``.
         stand_ins: simulated components. Their timing says nothing about the real ones.
         inconclusive: whether the run is invalid, even if lost writes determine the outcome.
@@ -187,7 +186,7 @@ class Verdict(Value):
     title: str
     cluster: str
     started: PreciseTimestamp
-    outcome: str = Field(pattern="|".join(OUTCOMES))
+    outcome: str = Field(pattern=f"^({'|'.join(OUTCOMES)})$")
     reasons: tuple[str, ...]
     notes: tuple[str, ...]
     faults: tuple[FaultTimes, ...]

@@ -235,29 +235,10 @@ def _check_network_capacity(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 RULES: Final = (
     AuditRule("no-firewall", HIGH, "A server has no firewall", _RUNBOOK, _check_no_firewall, (PROVIDER,)),
+    AuditRule("api-open-to-the-world", HIGH, "The API is open to the internet", _RUNBOOK, _check_open_api, (PROVIDER,)),
+    AuditRule("ssh-open-to-the-world", LOW, "SSH is open to the internet", _RUNBOOK, _check_open_ssh, (PROVIDER,)),
     AuditRule(
-        "api-open-to-the-world",
-        HIGH,
-        "The API is open to the internet",
-        _RUNBOOK,
-        _check_open_api,
-        (PROVIDER,),
-    ),
-    AuditRule(
-        "ssh-open-to-the-world",
-        LOW,
-        "SSH is open to the internet",
-        _RUNBOOK,
-        _check_open_ssh,
-        (PROVIDER,),
-    ),
-    AuditRule(
-        "firewall-hole",
-        CRITICAL,
-        "A firewall exposes an internal port",
-        _RUNBOOK,
-        _check_internal_ports,
-        (PROVIDER,),
+        "firewall-hole", CRITICAL, "A firewall exposes an internal port", _RUNBOOK, _check_internal_ports, (PROVIDER,)
     ),
     AuditRule(
         "network-nearly-full",

@@ -310,10 +310,9 @@ def _check_writes_stall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         if lost < database.instances and not _commits_block(database, lost) and _commits_stall(database, lost):
             yield AuditFinding(
                 subject=database.subject,
-                message=f"when a node is lost, commits wait {shortest:.0f} to {longest:.0f}"
-                " s, however early a replica is"
-                " promoted: CloudNativePG keeps the lost instance as synchronous standby until the node's grace period"
-                " ends, and waiting clients may use up all connection slots",
+                message=f"when a node is lost, commits wait {shortest:.0f} to {longest:.0f} s, however early a replica"
+                " is promoted: CloudNativePG keeps the lost instance as synchronous standby until the node's grace"
+                " period ends, and waiting clients may use up all connection slots",
                 fix=Fix(
                     "; ".join(["choose one (the patch is the first)", *_describe_options(snapshot, database)]),
                     {"kube-controller-manager-arg": [f"node-monitor-grace-period={_SUGGESTED_GRACE}s"]},

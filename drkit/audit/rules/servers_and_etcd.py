@@ -88,8 +88,8 @@ def _check_even_members(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     if count and count % 2 == 0:
         yield AuditFinding(
             subject="etcd",
-            message=f"{count}"
-            f" members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but fail more often",
+            message=f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1},"
+            " but fail more often",
             fix=Fix("add a server that is configured to join the others, or remove one", _join_config(snapshot), "k3s"),
             lasting=count == 2,  # noqa: PLR2004 - with two members, losing either stops the cluster
         )

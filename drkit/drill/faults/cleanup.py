@@ -63,7 +63,7 @@ exit 0
 
 @dataclass
 class CleanupResult:
-    """One message for each leftover that was reverted (``reverted``) or could not be (``failed``)."""
+    """One message for each leftover that was reverted, and for each that could not be."""
 
     reverted: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)

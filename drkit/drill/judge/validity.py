@@ -148,7 +148,7 @@ def _check_steady_state(spec: ExpectedSeries, requests: Sequence[SentRequest], t
     violations = [request for request in failed if request.due >= times.steady_since]
     if violations:
         yield invalid(
-            f"the steady state did not invariants: {spec.name} failed {format_count(len(violations), 'time')}"
+            f"the steady state did not hold: {spec.name} failed {format_count(len(violations), 'time')}"
             f" before the fault, last {format_seconds(times.fault_sent - violations[-1].due)} before it"
         )
     elif failed:

@@ -139,7 +139,9 @@ def test_any_early_failure_invalidates_run_without_steady_state_entry() -> None:
     assert judge_record(entries).outcome == PASSED
     verdict = judge_record(fail_requests(entries, 0))
     assert verdict.outcome == INVALID
-    assert has_reason(verdict, "page failed 1 time before the fault, last 12 s before it")
+    assert has_reason(
+        verdict, "the steady state did not hold: page failed 1 time before the fault, last 12 s before it"
+    )
 
 
 def test_failures_before_steady_state_period_are_only_noted() -> None:
