@@ -16,4 +16,4 @@ faults:
 invariants: [no acknowledged write lost, one primary]
 settle: 10m
 # Unsafe in production: pods that were evicted or could not write do not always recover on their own.
-lab_only: true
+disposable_only: true

@@ -14,6 +14,7 @@ from drkit.cluster.views.cluster_view import ClusterView
 from drkit.cluster.views.node_view import NodeView
 from drkit.cluster.views.workload_views import WorkloadView
 from drkit.common.values import Ref
+from drkit.providers.power_control import BalancerCheck
 
 # Optional parts of a snapshot. A rule that needs an unavailable part is reported as not checked.
 PROVIDER: Final = "provider"
@@ -61,31 +62,6 @@ class ReplicationLag:
     seconds: float
     size: int
     """Bytes of WAL."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class BalancerCheck:
-    """The health check of one port of a load balancer.
-
-    Attributes:
-        targets: node names.
-        retries: the number of consecutive failures that mark a target as unhealthy.
-        proxy: whether PROXY protocol is enabled.
-    """
-
-    balancer: str
-    port: int
-    destination: int
-    targets: tuple[str, ...]
-    interval: float
-    timeout: float
-    retries: float
-    proxy: bool = False
-
-    @property
-    def seconds_to_fail(self) -> float:
-        """The longest time that an unresponsive target stays in use. It takes one check even with ``retries: 0``."""
-        return self.interval * max(1, self.retries) + self.timeout
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,6 @@ from drkit.audit.audit_snapshot import (
     PROVIDER,
     REPLICATION,
     AuditSnapshot,
-    BalancerCheck,
     ReplicationLag,
 )
 from drkit.audit.k3s_servers import with_servers
@@ -47,6 +46,7 @@ from drkit.providers.hetzner.project import (
     select_cluster_resources,
     target_matches,
 )
+from drkit.providers.power_control import BalancerCheck
 from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.site import Site
 

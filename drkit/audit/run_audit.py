@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
-from drkit.audit.audit_snapshot import BALANCER, AuditSnapshot, BalancerCheck
+from drkit.audit.audit_snapshot import BALANCER, AuditSnapshot
 from drkit.audit.availability_level import AvailabilityLevel, determine_level
 from drkit.audit.collect_snapshot import collect_snapshot
 from drkit.audit.rules import RULES
 from drkit.audit.rules.rule import RISKS, AuditFinding
 from drkit.common.clock import SystemClock
 from drkit.common.values import Timestamp, Value
+from drkit.providers.plugins import find_plugin
 from drkit.vault.site import Site
 
 
@@ -42,14 +42,11 @@ class AuditReport(Value):
         return sum(finding.severity.rank >= RISKS[risk].rank for finding in self.findings)
 
 
-def audit(site: Site, balancer_checks: Sequence[BalancerCheck] = ()) -> AuditReport:
-    """Find the single points of failure of the live cluster, without changing it.
-
-    Args:
-        balancer_checks: those of a load balancer that is not Hetzner's.
-    """
+def audit(site: Site) -> AuditReport:
+    """Find the single points of failure of the live cluster, without changing it."""
     snapshot = collect_snapshot(site, SystemClock().now())
-    if balancer_checks:
+    plugin = find_plugin(site.config.drills.provider)
+    if plugin and (balancer_checks := plugin.balancer_checks(site.config.cluster.name)):
         unknown = {part: reason for part, reason in snapshot.unknown.items() if part != BALANCER}
         snapshot = replace(snapshot, balancer_checks=(*snapshot.balancer_checks, *balancer_checks), unknown=unknown)
     return evaluate_snapshot(snapshot, site.config.cluster.name)

@@ -230,7 +230,8 @@ def _target_names(config: Config) -> dict[str, str | None]:
     live_servers = {part for server in config.cluster.servers for part in _name_and_address(server)}
     live = [name for name, target in config.targets.items() if _is_live_cluster(target, live_servers)]
     others = {name: target for name, target in config.targets.items() if name not in live}
-    new = _pick_target(others, (_HETZNER, "lab"), "new-cluster") or _pick_target(others, (_SSH,), "")
+    creators = [str(target.provider) for target in others.values() if target.creates_servers]
+    new = _pick_target(others, creators, "new-cluster") or _pick_target(others, (_SSH,), "")
     spare = _pick_target({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
     names: dict[str, str | None] = {"new target": new, "spare target": spare, "live target": next(iter(live), None)}
     if spare is not None:

@@ -52,7 +52,6 @@ def audit(
     from drkit.audit.rules.rule import RISKS
     from drkit.common.errors import UsageError
     from drkit.vault.site import open_site
-    from drkit_lab.balancer_checks import read_lab_health_checks
 
     if rules:
         _print_rules(as_json=as_json)
@@ -60,7 +59,7 @@ def audit(
     if fail_on not in {*RISKS, "never"}:
         raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(RISKS)}, or never")
     site = open_site(config_file)
-    report = run_audit.audit(site, read_lab_health_checks(site.config))
+    report = run_audit.audit(site)
     if html_file is not None:
         write_report(html_file, audit_report.render_html(report))
     if as_json:

@@ -23,7 +23,7 @@ _COMMAND_GROUPS = {
     "Set up": "init check keys",
     "Back up": "backup verify points prune accept-loss vault",
     "Restore": "restore restore-table extract teardown runbook",
-    "Rehearse": "rehearse drill audit lab",
+    "Rehearse": "rehearse drill audit",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",
 }
 _OPTION_GROUPS = {
@@ -78,11 +78,20 @@ class _Group(TyperGroup):
             for name, command in self.commands.items()
             if not command.hidden
         }
-        _write_sections(formatter, rows, {} if ctx.parent else _COMMAND_GROUPS, rest="Commands")
+        _write_sections(formatter, rows, {} if ctx.parent else _command_groups(self.commands), rest="Commands")
         _write_parameters(self, ctx, formatter)
 
     def format_epilog(self, ctx: Context, formatter: HelpFormatter) -> None:  # noqa: ARG002 - typer's signature
         _write_epilog(self, formatter)
+
+
+def _command_groups(commands: Mapping[str, Command]) -> dict[str, str]:
+    """Return the commands by heading. That of another package chooses its heading with ``rich_help_panel``."""
+    groups = dict(_COMMAND_GROUPS)
+    for name, command in commands.items():
+        if isinstance(heading := getattr(command, "rich_help_panel", None), str):
+            groups[heading] = f"{groups.get(heading, '')} {name}"
+    return groups
 
 
 def _write_parameters(command: Command, ctx: Context, formatter: HelpFormatter) -> None:

@@ -84,7 +84,7 @@ def resolve_scenario(name: str, scenario: Scenario, snapshot: ClusterSnapshot) -
         expect=tuple(scenario.expect),
         invariants=tuple(scenario.invariants),
         during=scenario.during or "",
-        lab_only=scenario.lab_only,
+        disposable_only=scenario.disposable_only,
     )
 
 

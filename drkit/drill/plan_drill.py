@@ -131,7 +131,7 @@ def _read_preconditions(
         snapshot,
         config.drills,
         SystemClock().now(),
-        lab=cluster.in_lab,
+        disposable=cluster.disposable,
         api=cluster.fail_fast_api,
         read_catalog=lambda: read_catalog(cluster.name, open_vaults(config), load_verifier(config)),
         configured_sources=backed_up_names(config),

@@ -51,7 +51,7 @@ def collect_preconditions(
     drills: DrillsConfig,
     now: datetime,
     *,
-    lab: bool,
+    disposable: bool,
     api: KubeApi,
     read_catalog: Callable[[], Catalog],
     configured_sources: Collection[str] = (),
@@ -69,10 +69,10 @@ def collect_preconditions(
         KubeRefused: access to the lease is denied.
     """
     current = lease.read_holder(api)
-    limit = drills.backup_limit if drills.backup_limit is not None or lab else BACKUP_LIMIT
+    limit = drills.backup_limit if drills.backup_limit is not None or disposable else BACKUP_LIMIT
     return Preconditions(
         now=now,
-        lab=lab,
+        disposable=disposable,
         allowed=tuple(drills.allow),
         members=tuple(snapshot.etcd_members),
         lease_holder=None if current is not None and current.holder == holder else current,

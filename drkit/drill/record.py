@@ -42,7 +42,7 @@ class BeginEntry(RecordEntry):
         run: the drill's id, such as ``20261122T024500Z-worker-down``.
         started: relates ``at`` to the cluster's timestamps.
         version: the drkit version.
-        stand_ins: simulated components. Their timing says nothing about the real ones.
+        caveats: the limits of the result that the provider reports.
         paths: by probe name.
     """
 
@@ -53,8 +53,8 @@ class BeginEntry(RecordEntry):
     version: str
     cluster: str
     _: KW_ONLY
-    lab: bool = False
-    stand_ins: tuple[str, ...] = ()
+    disposable: bool = False
+    caveats: tuple[str, ...] = ()
     paths: Mapping[str, RequestPath] = field(default_factory=dict)
 
 

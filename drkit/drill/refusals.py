@@ -91,13 +91,13 @@ def check_forceable(forced: Iterable[str]) -> None:
 
 
 def _check_allowed(drill: Drill, facts: Preconditions) -> Iterator[Finding]:
-    if facts.lab:
+    if facts.disposable:
         return
-    if drill.lab_only:
-        message = f"this cluster is not a lab, and {drill.scenario} is for labs only (lab_only in its file)"
+    if drill.disposable_only:
+        message = f"this cluster is not disposable, and {drill.scenario} has disposable_only in its file"
         yield Finding(code=NOT_ALLOWED, message=message)
     elif drill.scenario not in facts.allowed:
-        message = f"this cluster is not a lab, and {drill.scenario} is not in drills.allow of drkit.yaml"
+        message = f"this cluster is not disposable, and {drill.scenario} is not in drills.allow of drkit.yaml"
         yield Finding(code=NOT_ALLOWED, message=message)
 
 
@@ -301,7 +301,7 @@ class Preconditions:
     """The input of the safety checks.
 
     Attributes:
-        lab: whether the cluster is a lab, where every scenario is allowed.
+        disposable: whether the cluster is only for practice, so that every scenario is allowed.
         allowed: the scenarios that are allowed otherwise.
         assessments: in the order of the drill's injections.
         members: the etcd members; empty without embedded etcd.
@@ -318,7 +318,7 @@ class Preconditions:
 
     now: datetime
     _: KW_ONLY
-    lab: bool = False
+    disposable: bool = False
     allowed: tuple[str, ...] = ()
     assessments: tuple[FaultAssessment, ...] = ()
     problems: tuple[Finding, ...] = ()

@@ -108,7 +108,7 @@ class Drill(Value):
     expect: tuple[str, ...] = ()
     invariants: tuple[str, ...] = ()
     during: str = ""
-    lab_only: bool = False
+    disposable_only: bool = False
 
 
 def series_name(probe: str, *, session: bool) -> str:

@@ -29,10 +29,10 @@ from drkit.drill.refusals import FORCEABLE, blocking_refusals
 from drkit.drill.request_paths import trace_request_paths
 from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE, Drill, RequestPath
 from drkit.drill.scenario_model import Scenario
-from drkit.drill.target_cluster import DrillCluster, find_stand_ins
+from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
 
-_LAB_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
+_DISPOSABLE_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
 """Intervals for polling the load balancer. Hetzner allows 3600 requests per hour."""
 _LEDGER_SECONDS = 60.0
 """How long replicas may take to catch up once the cluster is healthy."""
@@ -124,8 +124,8 @@ def _begin_entry(cluster: DrillCluster, plan: DrillPlan, paths: Mapping[str, Req
         drill=plan.drill,
         version=__version__,
         cluster=cluster.name,
-        lab=cluster.in_lab,
-        stand_ins=find_stand_ins(plan.snapshot.workloads),
+        disposable=cluster.disposable,
+        caveats=cluster.plugin.drill_caveats(plan.snapshot.workloads) if cluster.plugin else (),
         paths=paths,
     )
 
@@ -137,7 +137,7 @@ def _measurement(cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref,
         context=ProbeContext(plan.run, cluster.access, address, passwords, *cluster.tunnel_nodes(plan.assessments)),
         apis=cluster.apis,
         targets=cluster.target_health,
-        poll_interval=_LAB_POLL_SECONDS if cluster.in_lab else _PROVIDER_POLL_SECONDS,
+        poll_interval=_DISPOSABLE_POLL_SECONDS if cluster.disposable else _PROVIDER_POLL_SECONDS,
         lease_lost=lambda: lease.lost,
         instances=[(ref, client) for ref in passwords for client in _instance_clients(cluster, plan, ref, "postgres")],
     )

@@ -30,7 +30,7 @@ class ListedScenario(Value):
     last_verdict: str | None
     last_run: LastDrill | None
     suite: tuple[str, ...]
-    lab_only: bool
+    disposable_only: bool
     replaces_shipped: bool
 
 
@@ -56,7 +56,7 @@ def _describe(entry: ScenarioFile, scenario: Scenario, last: Verdict | None) -> 
         last_verdict=last.outcome if last else None,
         last_run=LastDrill(run=last.run, started=last.started, cluster=last.cluster) if last else None,
         suite=scenario.suite,
-        lab_only=scenario.lab_only,
+        disposable_only=scenario.disposable_only,
         replaces_shipped=entry.replaces,
     )
 

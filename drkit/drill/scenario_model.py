@@ -411,8 +411,8 @@ class Scenario(ScenarioModel):
     """
     settle: PositiveSeconds = 300.0
     """How long the cluster may take to recover after the last revert."""
-    lab_only: bool = False
-    """Refuse the scenario outside a lab, regardless of ``drills.allow``."""
+    disposable_only: bool = False
+    """Refuse the scenario on a cluster that is not disposable, regardless of ``drills.allow``."""
 
     @field_validator("probes")
     @classmethod

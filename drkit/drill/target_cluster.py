@@ -17,7 +17,6 @@ from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_port_open
 from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.workload_views import WorkloadView
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG
@@ -28,10 +27,9 @@ from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, Watchdog
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.providers.plugins import ProviderPlugin, find_plugin, is_disposable
 from drkit.providers.power_control import PowerControl, PowerControlSpec
 from drkit.providers.provider import TargetHealth
-
-_STAND_IN_MARKER = "stand-in"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +56,8 @@ class DrillCluster:
     servers: tuple[str, ...]
     power: PowerControl | None
     watchdog: Watchdog | None
-    in_lab: bool
+    disposable: bool
+    plugin: ProviderPlugin | None = None
 
     @property
     def own_pod(self) -> str:
@@ -104,8 +103,8 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
     servers = tuple(machine.name for machine in machines if machine.is_server)
     hosts = [nodes[name] for name in servers]
     power = _connect_provider(config, reporter)
-    if config.drills.in_lab and power is not None:
-        require_lab(cluster.name, nodes, power)
+    if is_disposable(config.drills.provider) and power is not None:
+        require_own_nodes(cluster.name, nodes, power)
     access = _api_access(config, hosts)
     through_ssh = cluster.kubeconfig == "ssh"
     fail_fast_api = (
@@ -124,20 +123,21 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
         servers=servers,
         power=power,
         watchdog=_create_watchdog(config, nodes),
-        in_lab=config.drills.in_lab,
+        disposable=is_disposable(config.drills.provider),
+        plugin=find_plugin(config.drills.provider),
     )
 
 
-def require_lab(name: str, nodes: Iterable[str], power: PowerControl) -> None:
-    """Check that a cluster configured as a lab really is one, since labs allow every scenario.
+def require_own_nodes(name: str, nodes: Iterable[str], power: PowerControl) -> None:
+    """Check that a cluster really is the disposable one, since that allows every scenario.
 
     Raises:
-        ConfigurationError: a node is not part of the lab, as when a lab's drkit.yaml was copied.
+        ConfigurationError: the provider does not know a node, as when a drkit.yaml was copied.
     """
     foreign = [node for node in nodes if not power.has_server(node)]
     if foreign:
         raise ConfigurationError(
-            f"drills.provider is lab, but {', '.join(foreign)} is not part of the lab {name}",
+            f"drills.provider is for disposable clusters, but {', '.join(foreign)} is not part of its cluster {name}",
             "for a real cluster, set drills.provider to hetzner or remove it",
         )
 
@@ -167,8 +167,8 @@ def _api_access(config: Config, servers: list[Node]) -> ApiAccess:
 
 
 def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None:
-    if config.drills.in_lab:
-        return create_power_control(PowerControlSpec("lab", {"lab": config.cluster.name}), reporter)
+    if plugin := find_plugin(config.drills.provider):
+        return plugin.create_power_control(config.cluster.name)
     if config.drills.token is None:
         return None
     token = secrets.fetch(config.drills.token, "drills.token")
@@ -183,12 +183,3 @@ def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | No
         return LocalWatchdog()
     node = nodes.get(host) or connect_node(host, host, config.cluster.ssh)
     return HostWatchdog(node, [other for other in nodes.values() if other is not node])
-
-
-def find_stand_ins(workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
-    """Return the workloads whose name or labels mark them as simulations of a real component."""
-    return tuple(sorted({str(workload.ref) for workload in workloads if _is_stand_in(workload)}))
-
-
-def _is_stand_in(workload: WorkloadView) -> bool:
-    return any(_STAND_IN_MARKER in word for word in (workload.name, *workload.labels.values()))

@@ -177,7 +177,7 @@ class Verdict(Value):
         ended: when the record ends.
         expect: the drill's expected events.
         patches: None unless the drill requires ``patches kept``.
-        stand_ins: simulated components. Their timing says nothing about the real ones.
+        caveats: the limits of the result that the provider reports.
         inconclusive: whether the run is invalid, even if lost writes determine the outcome.
     """
 
@@ -197,7 +197,7 @@ class Verdict(Value):
     expect: tuple[str, ...] = ()
     invariants: tuple[str, ...] = ()
     patches: PatchSurvival | None = None
-    stand_ins: tuple[str, ...] = ()
+    caveats: tuple[str, ...] = ()
     inconclusive: bool = False
     files: DrillFiles | None = Field(default=None, exclude_if=lambda files: files is None)
     """Where the reports were just written. The stored verdict leaves it out, so it depends on the record alone."""
@@ -211,13 +211,6 @@ class Verdict(Value):
     @property
     def exit_code(self) -> int:
         return EXIT_CODES[self.outcome]
-
-
-def stand_in_caveat(names: Iterable[str]) -> str:
-    """Return the caveat for results that were measured with stand-ins; empty if there were none."""
-    joined = ", ".join(names)
-    caveat = "these windows neither prove nor refute what is claimed of the reference cluster"
-    return f"stand-ins: {joined}: {caveat}" if joined else ""
 
 
 def invalid(text: str) -> Finding:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, ProviderFailed
 from drkit.common.progress import PlainReporter, Reporter
 from drkit.providers.hetzner import project
+from drkit.providers.plugins import find_plugin
 from drkit.providers.power_control import PowerControl, PowerControlSpec
 from drkit.providers.provider import Provider, ProviderVolume
 from drkit.providers.ssh_provider import SshProvider
-
-_LAB = "drkit_lab.lab_provider"
-"""Loaded by name like a plug-in: the lab is an optional extra that builds on all other packages."""
 
 
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
@@ -23,17 +19,16 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
 
     Raises:
         ConfigurationError: the API token is missing.
-        PreflightFailed: the target is a lab and the Docker engine is unreachable.
+        PreflightFailed: a plugin's provider is unavailable.
     """
     target = config.targets[name]
+    if plugin := find_plugin(target.provider):
+        return plugin.create_provider(config.cluster.name, reporter)
     match target.provider:
         case "hetzner":
             from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
             return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
-        case "lab":
-            provider: Provider = import_module(_LAB).open_provider(config.cluster.name, reporter)
-            return provider
         case _:
             machines = [*target.servers, *target.agents]
             return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
@@ -64,15 +59,14 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
 
     Raises:
         ProviderFailed: the provider is unknown.
-        PreflightFailed: the provider is a lab and the Docker engine is unreachable.
+        PreflightFailed: a plugin's provider is unavailable.
     """
+    if plugin := find_plugin(spec.provider):
+        return plugin.create_power_control(spec.arguments["cluster"])
     match spec.provider:
         case "hetzner":
             from drkit.providers.hetzner.hetzner_power import HetznerPower  # noqa: PLC0415 - slow to import
 
             return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
-        case "lab":
-            control: PowerControl = import_module(_LAB).open_power_control(spec.arguments["lab"])
-            return control
         case _:
             raise ProviderFailed(f"unknown provider {spec.provider}")

@@ -124,3 +124,28 @@ def apply_revert(power: PowerControl, revert: ProviderRevert) -> str:
         return f"{revert.server} is a target of {names} again" if missing else ""
     # Do not check the status first: a pending power-off would then leave the server off.
     return f"{revert.server} is powered on again" if power.power_on(revert.server) else ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BalancerCheck:
+    """The health check of one port of a load balancer.
+
+    Attributes:
+        targets: node names.
+        retries: the number of consecutive failures that mark a target as unhealthy.
+        proxy: whether PROXY protocol is enabled.
+    """
+
+    balancer: str
+    port: int
+    destination: int
+    targets: tuple[str, ...]
+    interval: float
+    timeout: float
+    retries: float
+    proxy: bool = False
+
+    @property
+    def seconds_to_fail(self) -> float:
+        """The longest time that an unresponsive target stays in use. It takes one check even with ``retries: 0``."""
+        return self.interval * max(1, self.retries) + self.timeout

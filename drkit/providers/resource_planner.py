@@ -16,6 +16,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
 from drkit.providers.hetzner import old_servers, project
 from drkit.providers.hetzner.shared_resources import describe_network
+from drkit.providers.plugins import default_balancer, find_plugin
 from drkit.providers.provider import (
     AGENT,
     SERVER,
@@ -36,11 +37,9 @@ _CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
 """Hetzner's cloud controller puts this label on the load balancers that it manages."""
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-LAB_BALANCER = "balancer"
-"""The name of a lab's only load balancer."""
 EXAMPLE_SERVER = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
 """The values that hints suggest for a Hetzner target."""
-_DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
+_DEFAULTS = {"ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
 
 
@@ -234,7 +233,8 @@ class _ResourcePlanner:
 
     def _server(self, node: _Node) -> DesiredServer:
         raw, target = node.raw, self._target
-        kind, image, location = _DEFAULTS.get(self._provider, (None, None, None))
+        plugin = find_plugin(self._provider)
+        kind, image, location = plugin.default_server if plugin else _DEFAULTS.get(self._provider, (None, None, None))
         public = raw.get("public_net") or {}
         has_public = {family: not raw or bool(public.get(family)) for family in ("ipv4", "ipv6")}
         return DesiredServer(
@@ -311,7 +311,7 @@ class _ResourcePlanner:
 
     def _balancer(self) -> DesiredLoadBalancer | None:
         recorded = self._recorded.get("load_balancers", ())
-        name = self._target.load_balancer or (LAB_BALANCER if self._provider == "lab" else None)
+        name = self._target.load_balancer or default_balancer(self._provider)
         if name is not None:
             recorded = [raw for raw in recorded if raw["name"] == name]
         elif len(recorded) > 1:

@@ -234,7 +234,7 @@ def _reject_etcd_rehearsal(request: RestoreRequest) -> None:
     if request.mode is RestoreMode.ETCD:
         raise UsageError(
             "a rehearsal in mode etcd would duplicate the live cluster's identity, tokens and Secrets;"
-            " use --mode manifests, or rehearse in a lab: drkit lab rehearse --mode etcd"
+            " use --mode manifests"
         )
 
 

@@ -12,13 +12,14 @@ from drkit.common.config.sections import DnsName
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
+from drkit.providers.plugins import default_balancer
 from drkit.providers.provider import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.restore import old_cluster
 from drkit.restore.fencing import CutoverStep, MovedTraffic
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import OldDnsRecord
-from drkit.target.infrastructure import HETZNER, LAB, Infrastructure
+from drkit.target.infrastructure import HETZNER, Infrastructure
 from drkit.target.machines import TargetMachines, ip_family
 
 _HEALTHY_SECONDS = 300.0
@@ -30,7 +31,7 @@ _RECORD_FAMILIES = {"A": 4, "AAAA": 6}
 def traffic_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps for a load balancer that is configured or that the old cluster had, and for health URLs."""
     provider, project = draft.target.provider, draft.topology.get("hetzner") or {}
-    inherited = provider == LAB or (
+    inherited = default_balancer(provider) or (
         provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
     )
     steps: list[Step] = [MoveBalancer()] if draft.target.load_balancer or inherited else []

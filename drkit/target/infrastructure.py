@@ -16,8 +16,8 @@ from drkit.steps.request import RestoreMode
 from drkit.steps.step import RestoreContext, RestorePlan
 from drkit.target.machines import TargetMachines, authorized_key
 
-SSH, HETZNER, LAB = "ssh", "hetzner", "lab"
-"""The providers."""
+SSH, HETZNER = "ssh", "hetzner"
+"""The built-in providers."""
 
 
 class Infrastructure:
@@ -82,6 +82,6 @@ def provider_name(name: str, target: Target) -> str:
     if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
         return SSH
     raise ConfigurationError(
-        f"targets.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
+        f"targets.{name}.provider: expected hetzner or ssh; or the address of every server",
         f"add it: targets: {{{name}: {{provider: hetzner}}}}",
     )

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 from docker.errors import DockerException
 
-from drkit.audit.audit_snapshot import BalancerCheck
-from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
+from drkit.providers.power_control import BalancerCheck
 from drkit_lab import docker_engine, routing_config, running_lab
 from drkit_lab.topology import ContainerRole
 
 
-def read_lab_health_checks(config: Config) -> tuple[BalancerCheck, ...]:
-    """Return the health checks of the lab's load balancer; empty if no lab is configured.
+def read_lab_health_checks(name: str) -> tuple[BalancerCheck, ...]:
+    """Return the health checks of the lab's load balancer.
 
     Raises:
         PreflightFailed: the lab or its Docker engine is unavailable.
     """
-    if not config.drills.in_lab:
-        return ()
-
-    name = config.cluster.name
     try:
         client = docker_engine.connect()
         container = running_lab.require_lab(client, name).first(ContainerRole.BALANCER)

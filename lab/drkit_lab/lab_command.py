@@ -35,7 +35,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("down", epilog=exit_codes_help(16))(down)
     group.command("balancer", epilog=exit_codes_help(16))(balancer)
     group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
-    app.add_typer(group, name="lab")
+    app.add_typer(group, name="lab", rich_help_panel="Rehearse")
 
 
 def lab() -> None:

@@ -33,7 +33,7 @@ from drkit.providers.provider import (
     ResourceResult,
     TargetHealth,
 )
-from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab import containers, running_lab
 from drkit_lab.containers import RUNNING, check_inotify
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.routing_config import LabDnsState
@@ -391,7 +391,7 @@ class LabPower:
         return None
 
     def spec(self) -> PowerControlSpec:
-        return PowerControlSpec("lab", {"lab": self._lab})
+        return PowerControlSpec("lab", {"cluster": self._lab})
 
     def _server_container(self, lab: LabTopology, server: str) -> Container:
         container = running_lab.find_member(self._engine, lab, server)
@@ -409,13 +409,3 @@ class LabPower:
             desired = replace(current, targets=update(current.targets))
             if desired != current:
                 running_lab.update_balancer(container, desired)
-
-
-def open_provider(lab: str, reporter: Reporter) -> LabProvider:
-    """Return the provider of a lab. ``drkit.providers.factory`` calls this by name."""
-    return LabProvider(docker_engine.connect(), lab, reporter)
-
-
-def open_power_control(lab: str) -> LabPower:
-    """Return the power control of a lab. ``drkit.providers.factory`` calls this by name."""
-    return LabPower(docker_engine.connect(), lab)

@@ -126,10 +126,10 @@ def _download_once(
 
 def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path) -> Path:
     try:
-        import rattler  # noqa: PLC0415 - part of the extra "lab", and needed only once
+        import rattler  # noqa: PLC0415 - needed only once
     except ModuleNotFoundError as error:
         raise PreflightFailed(
-            "the lab needs the Python package py-rattler", "run make setup, or in the checkout: pip install '.[lab]'"
+            "the lab needs the Python package py-rattler", "run make setup, or in the checkout: pip install . ./lab"
         ) from error
 
     async def install() -> None:

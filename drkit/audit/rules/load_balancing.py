@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import BALANCER, PROVIDER, AuditSnapshot, BalancerCheck
+from drkit.audit.audit_snapshot import BALANCER, PROVIDER, AuditSnapshot
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
@@ -20,6 +20,7 @@ from drkit.audit.rules.rule import (
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.providers.hetzner.project import resource_addresses
+from drkit.providers.power_control import BalancerCheck
 
 _RUNBOOK: Final = runbook_path("load-balancer")
 _MAX_DETECTION_SECONDS: Final = 15.0

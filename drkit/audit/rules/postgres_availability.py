@@ -28,7 +28,7 @@ from drkit.cluster.views.workload_views import NAME_LABEL, DeploymentView, Workl
 from drkit.common.values import Ref
 
 _RUNBOOK: Final = runbook_path("postgres")
-_OPERATOR_NAMES: Final = frozenset({"cloudnative-pg", "cnpg-controller-manager", "cnpg-stand-in"})
+_OPERATOR_NAMES: Final = frozenset({"cloudnative-pg", "cnpg-controller-manager"})
 _OLDEST, _NEWEST = (1, 25), (1, 30)
 """The operator's releases that drkit supports."""
 _ISOLATION_CHECK_SINCE: Final = (1, 27, 0)

@@ -50,16 +50,16 @@ class RehearsalJob(JobConfig):
     """The schedule and options of restore rehearsals."""
 
     mode: Literal["etcd", "manifests"] | None = None
-    """``etcd``, the default in a lab, is not allowed elsewhere: the copy would share the live cluster's identity."""
+    """``etcd``, the default without ``to``, is not allowed with it: the copy would share the live cluster's identity."""
     to: str | None = None
-    """The target for the newest recovery point. If unset, a lab cluster is destroyed and restored instead."""
+    """The target for the newest recovery point. If unset, a disposable cluster is lost and restored instead."""
     lifetime: Seconds = Field(default=4 * 3600.0, ge=60)
     """The time after which ``reap`` removes the rehearsal, to limit server costs."""
 
     @model_validator(mode="after")
     def _reject_etcd_mode_on_target(self) -> Self:
         if self.to is not None and self.mode == "etcd":
-            raise ValueError("expected mode: manifests, or no mode: etcd is rehearsed in a lab, without `to`")
+            raise ValueError("expected mode: manifests, or no mode: etcd is rehearsed only without `to`")
         return self
 
 

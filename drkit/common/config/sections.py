@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_validator, model_validator
 
+from drkit.common.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
 from drkit.common.config.time_formats import Cron, DayHours, Seconds
 
 CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
@@ -311,15 +312,15 @@ class DrillsConfig(Model):
     """Which drills are allowed, when, and through which provider."""
 
     allow: list[str] = []
-    """Scenario names. A lab allows all scenarios."""
+    """Scenario names. A disposable cluster allows all scenarios."""
     watchdog: str | None = None
     """The host that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
     hours: DayHours | None = None
     """When drills may start."""
     backup_limit: Seconds | None = None
-    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited in a lab."""
-    provider: Literal["hetzner", "lab"] | None = None
-    """Controls server power and the load balancer."""
+    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited on a disposable cluster."""
+    provider: Annotated[str, provider_validator("hetzner")] | None = None
+    """Controls server power and the load balancer: ``hetzner``, or a provider from another package."""
     token: Secret | None = None
     """Hetzner Cloud API token with write access."""
     address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
@@ -330,10 +331,6 @@ class DrillsConfig(Model):
     """The pause between two drills of a suite."""
     k3s_binary: Path | None = None
     """The binary that ``upgrade-k3s`` installs: a later patch release for the nodes' architecture."""
-
-    @property
-    def in_lab(self) -> bool:
-        return self.provider == "lab"
 
     @model_validator(mode="after")
     def _require_provider_token(self) -> Self:
@@ -426,8 +423,8 @@ class K3sInstallation(Model):
 class Target(Model):
     """The cluster or databases that a restore builds or fills."""
 
-    provider: Literal["hetzner", "ssh", "lab"] | None = None
-    """``hetzner`` and ``lab`` create servers; ``ssh`` uses existing ones."""
+    provider: Annotated[str, provider_validator(*BUILT_IN_PROVIDERS)] | None = None
+    """``hetzner`` creates servers; ``ssh`` uses existing ones. Other packages can add providers."""
     token: Secret | None = None
     """A Read & Write token of the Hetzner project."""
     location: str | None = None

@@ -31,8 +31,7 @@ case $kind in
     *)
         source=$(df --output=source "$path" | tail -n 1)
         if systemd-detect-virt --quiet --container && [ "${source#/dev/loop}" = "$source" ]; then
-            echo "it is a container that shares the disk of $path with its host: give it a separate disk" \
-                "(drkit lab up --disk)"
+            echo "it is a container that shares the disk of $path with its host: give it a separate disk"
         fi
         ;;
 esac

@@ -2,7 +2,7 @@
 
 A server that is powered off cannot run its own revert timer. ``HostWatchdog`` arms the timer on another host, which
 works even if this machine loses its network. ``LocalWatchdog`` starts a detached process that survives a SIGKILL of
-drkit. That suits the lab, which runs on this machine anyway.
+drkit. That suits a cluster that runs on this machine anyway.
 """
 
 from __future__ import annotations

@@ -47,7 +47,6 @@ from drkit.drill.verdict import (
     format_seconds,
     invalid,
     note,
-    stand_in_caveat,
 )
 
 _BASELINE_PERCENTILE = 0.9
@@ -79,8 +78,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         *check_has_write_probe(drill),
         *(finding for check in ledger_checks for finding in check.findings),
     ]
-    if caveat := stand_in_caveat(begin.stand_ins):
-        findings.append(note(caveat))
+    findings += [note(caveat) for caveat in begin.caveats]
     outcome, reasons, notes = combine_findings(findings)
     return Verdict(
         run=begin.run,
@@ -99,7 +97,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         expect=drill.expect,
         invariants=drill.invariants,
         patches=grouped.patches,
-        stand_ins=begin.stand_ins,
+        caveats=begin.caveats,
         inconclusive=any(finding.code == INVALID for finding in findings),
     )
 

@@ -8,7 +8,7 @@ from statistics import median
 from drkit.common.text_format import format_table, printable
 from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.report import verdict_text
-from drkit.drill.verdict import OUTCOMES, ProbeSeries, Verdict, stand_in_caveat
+from drkit.drill.verdict import OUTCOMES, ProbeSeries, Verdict
 
 RECENT_RUNS = 5
 """How many recent valid runs the median and the worst value cover."""
@@ -63,7 +63,7 @@ class Trend(Value):
     """A scenario's runs on one cluster, oldest first, with a line for each probe that has a window.
 
     Attributes:
-        stand_ins: components that were simulated in any of the runs.
+        caveats: those of any of the runs.
         other_clusters: other clusters whose runs of the scenario are excluded.
         unreadable: a message for each file that was skipped.
     """
@@ -72,7 +72,7 @@ class Trend(Value):
     runs: tuple[TrendRun, ...]
     lines: tuple[TrendLine, ...]
     cluster: str = ""
-    stand_ins: tuple[str, ...] = ()
+    caveats: tuple[str, ...] = ()
     other_clusters: tuple[str, ...] = ()
     unreadable: tuple[str, ...] = ()
 
@@ -80,7 +80,7 @@ class Trend(Value):
 def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
     """Return a scenario's trend on the cluster of its newest run.
 
-    Other clusters are excluded, because a lab and the real cluster have different outage times.
+    Other clusters are excluded, because their outage times differ.
     """
     all_runs = sorted(
         (verdict for verdict in verdicts if verdict.scenario == scenario),
@@ -105,7 +105,7 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
         runs=tuple(TrendRun(run=verdict.run, started=verdict.started, outcome=verdict.outcome) for verdict in runs),
         lines=tuple(lines),
         cluster=cluster,
-        stand_ins=tuple(sorted({name for verdict in runs for name in verdict.stand_ins})),
+        caveats=tuple(sorted({caveat for verdict in runs for caveat in verdict.caveats})),
         other_clusters=tuple(sorted({verdict.cluster for verdict in all_runs} - {cluster})),
     )
 
@@ -159,7 +159,7 @@ def render_trend(trend: Trend) -> list[str]:
 def trend_notes(trend: Trend) -> list[str]:
     """Return the caveats that apply to a trend."""
     excluded = f"excluded: runs on {', '.join(trend.other_clusters)}" if trend.other_clusters else ""
-    return [note for note in (stand_in_caveat(trend.stand_ins), excluded) if note]
+    return [note for note in (*trend.caveats, excluded) if note]
 
 
 def _text_cell(line: TrendLine, index: int) -> str:

@@ -49,7 +49,7 @@ def cloud_endpoint() -> str:
 
 
 def is_default_endpoint() -> bool:
-    """Return whether the endpoint is Hetzner's own, and not a proxy or stand-in."""
+    """Return whether the endpoint is Hetzner's own."""
     return cloud_endpoint() == _DEFAULT_ENDPOINT
 
 

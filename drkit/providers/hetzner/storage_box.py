@@ -22,6 +22,7 @@ from drkit.common.text_format import format_size
 from drkit.providers import naming
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors, parsing_responses
+from drkit.providers.plugins import is_disposable
 
 if TYPE_CHECKING:
     from hcloud.storage_boxes import BoundStorageBoxSnapshot
@@ -71,7 +72,7 @@ class StorageBox:
 def endpoint() -> str:
     """Return the API's address: $HETZNER_ENDPOINT as for the ``hcloud`` command, else $HCLOUD_ENDPOINT, else Hetzner.
 
-    The second rule keeps the token of a stand-in from being sent to Hetzner.
+    The second rule keeps the token of another endpoint from being sent to Hetzner.
     """
     return os.environ.get("HETZNER_ENDPOINT") or (
         _ENDPOINT if project.is_default_endpoint() else project.cloud_endpoint()
@@ -117,12 +118,12 @@ def require_storage_box(api: HetznerApi, url: str, setting: str) -> StorageBox:
 
 
 def vault_names(config: Config) -> list[str]:
-    """Return the names of the vaults that are on Storage Boxes. A lab has none that Hetzner knows."""
+    """Return the names of the vaults that are on Storage Boxes. A disposable cluster has none that Hetzner knows."""
     return [
         name
         for name, vault in config.vaults.items()
         if name not in config.derived_vaults
-        and (vault.storage_box.token or (parse_account(vault.url) and not config.drills.in_lab))
+        and (vault.storage_box.token or (parse_account(vault.url) and not is_disposable(config.drills.provider)))
     ]
 
 

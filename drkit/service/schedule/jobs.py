@@ -22,6 +22,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError
+from drkit.providers.plugins import installed_plugins
 from drkit.service.monitor.job_events import (
     BACKUP,
     CHECK,
@@ -146,13 +147,20 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
             DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common
         )
     if schedule.rehearsal is not None and schedule.rehearsal.to is None:
-        # A lab has its own vaults.
-        arguments = ("lab", "rehearse", "--mode", schedule.rehearsal.mode or "etcd", "--json")
+        # A disposable cluster has its own vaults.
+        arguments = _disposable_rehearsal(schedule.rehearsal.mode or "etcd", file)
         yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
     elif schedule.rehearsal is not None:
         lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
         command = ("rehearse", "start", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
         yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
+
+
+def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
+    for plugin in installed_plugins().values():
+        if plugin.disposable:
+            return (*plugin.rehearsal_arguments(mode), "--json")
+    return ("rehearse", "start", *_common_options(file))  # fails and asks for a target; the other jobs still run
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:

@@ -32,6 +32,7 @@ from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.common.text_format import join_truncated
+from drkit.providers.plugins import is_disposable
 from drkit.setup.checks import vault_checks
 from drkit.sources.kinds import KINDS
 
@@ -205,7 +206,7 @@ def _check_excess(config: Config, api: KubeApi) -> Finding:
     if is_allowed(api, _CLUSTER_ADMIN):
         return warning("the user of cluster.kubeconfig is a cluster administrator", hint)
     unneeded = [*_NEVER_NEEDED]
-    if not config.drills.allow and not config.drills.in_lab:
+    if not config.drills.allow and not is_disposable(config.drills.provider):
         unneeded += _FOR_DRILLS
     if not config.patches:
         unneeded += _FOR_PATCHES
@@ -234,6 +235,6 @@ def _granted_permissions(api: KubeApi, candidates: list[ApiPermission]) -> list[
 
 
 def _check_drill_permissions(config: Config, api: KubeApi) -> Finding:
-    if not config.drills.allow and not config.drills.in_lab:
+    if not config.drills.allow and not is_disposable(config.drills.provider):
         return skipped("no scenario is allowed (drills: allow)")
     return _check_permissions(api, DRILLS_RBAC_FILE)

@@ -23,6 +23,7 @@ from drkit.providers import factory
 from drkit.providers.hetzner import project, storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
+from drkit.providers.plugins import is_disposable
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
 from drkit.sources.kinds import kind_of
 from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings
@@ -72,8 +73,8 @@ class _NewestTopology:
 
 def availability_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each Hetzner target: its types, images and locations can still be ordered."""
-    if config.drills.in_lab and project.is_default_endpoint():
-        return []  # a lab's token is for the stand-in
+    if is_disposable(config.drills.provider) and project.is_default_endpoint():
+        return []  # the token is not Hetzner's
     topology = _NewestTopology(config)
     return [
         CheckSpec(
@@ -100,7 +101,7 @@ def _check_availability(config: Config, name: str, topology: _NewestTopology) ->
         if document:
             raise
         reason = "; ".join(warnings) or "there is no backup of the topology yet"
-        severity = Severity.WARNING if (warnings) else Severity.SKIPPED
+        severity = Severity.WARNING if warnings else Severity.SKIPPED
         return Finding(severity=severity, message=f"{reason}; {error.message}")
     api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
     with parsing_responses():
@@ -144,7 +145,7 @@ def _check_storage_box(config: Config, name: str) -> Finding:
     summary = [f"{box.name}: {box.fill_level}", *problems]
     if access and not access["reachable_externally"]:
         summary.append("external reachability is off: a restore must run inside Hetzner's network")
-    severity = Severity.WARNING if (problems) else Severity.OK
+    severity = Severity.WARNING if problems else Severity.OK
     return Finding(severity=severity, message="; ".join(summary), hint="; ".join(problems.values()))
 
 
@@ -209,9 +210,9 @@ def _check_target(config: Config, name: str, target: Target) -> Finding:
 
 
 def token_checks(config: Config) -> list[CheckSpec]:
-    """Return a check for each configured token. A lab's tokens are never sent to the real API."""
-    if config.drills.in_lab and project.is_default_endpoint():
-        message = "lab token: valid only for the stand-in Hetzner API of drkit lab rehearse"
+    """Return a check for each configured token. Those of a disposable cluster are never sent to Hetzner."""
+    if is_disposable(config.drills.provider) and project.is_default_endpoint():
+        message = "the token of a disposable cluster is not sent to Hetzner"
         return [CheckSpec(f"token {section}", lambda: skipped(message)) for section, _, _ in _configured_tokens(config)]
     return [
         CheckSpec(

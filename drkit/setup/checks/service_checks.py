@@ -17,6 +17,7 @@ from drkit.drill.faults import revert_timer
 from drkit.drill.faults.watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.providers.plugins import is_disposable
 from drkit.restore.old_cluster import check_health_url
 from drkit.service.monitor import prometheus
 from drkit.setup.discover import probe_url
@@ -50,7 +51,8 @@ def _check_textfile(path: Path) -> Finding:
 
 def health_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
-    address = config.drills.address if config.drills.in_lab else None  # a lab's names do not resolve on the host
+    # The names of a disposable cluster are not in the public DNS.
+    address = config.drills.address if is_disposable(config.drills.provider) else None
     return [
         CheckSpec(f"health URL {health.url}", partial(_check_health_url, health.url, address), warn_only=True)
         for health in config.health
@@ -60,8 +62,8 @@ def health_checks(config: Config) -> list[CheckSpec]:
 def _check_health_url(url: str, address: str | None) -> Finding:
     if address:
         problem = check_health_url(url, address)
-        hint = "deploy the application: drkit lab up --workload" if problem else ""
-        severity = Severity.WARNING if (problem) else Severity.OK
+        hint = "deploy the application" if problem else ""
+        severity = Severity.WARNING if problem else Severity.OK
         return Finding(severity=severity, message=problem or f"healthy at {address}", hint=hint)
     response = probe_url(url)
     hint = "" if response.healthy else "check the application, or correct the URL under health in drkit.yaml"
@@ -72,7 +74,11 @@ def _check_health_url(url: str, address: str | None) -> Finding:
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
     if not config.drills.allow:
-        reason = "the lab allows every scenario" if config.drills.in_lab else "no scenario is allowed (drills: allow)"
+        reason = (
+            "a disposable cluster allows every scenario"
+            if is_disposable(config.drills.provider)
+            else "no scenario is allowed (drills: allow)"
+        )
         return [CheckSpec("drills", lambda: skipped(reason))]
     code = PreflightFailed.exit_code
     return [
@@ -89,8 +95,10 @@ def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
             f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
         )
     for entry, scenario in load_scenarios(available[name] for name in config.drills.allow):
-        if scenario.lab_only and not config.drills.in_lab:
-            raise ConfigurationError(f"drills.allow: {entry.name} can only run in a lab", "remove it from the list")
+        if scenario.lab_only and not is_disposable(config.drills.provider):
+            raise ConfigurationError(
+                f"drills.allow: {entry.name} can only run on a disposable cluster", "remove it from the list"
+            )
     return ", ".join(config.drills.allow)
 
 

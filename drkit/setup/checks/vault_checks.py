@@ -186,7 +186,7 @@ def _storage_note(details: list[str], space: DiskSpace, skew: ClockSkew | None) 
     details += [str(skew)] if skew else []
     hints = ["free space with drkit prune, or use a larger disk"] if space.is_low else []
     hints += [NTP_HINT] if skew is not None and skew.excessive else []
-    severity = Severity.WARNING if (hints) else Severity.OK
+    severity = Severity.WARNING if hints else Severity.OK
     return Finding(severity=severity, message="; ".join(details), hint="; ".join(hints))
 
 

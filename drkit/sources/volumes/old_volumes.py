@@ -10,11 +10,12 @@ from drkit.cluster.kube.restorable import NODE_STORAGE
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref
 from drkit.providers import factory
+from drkit.providers.plugins import is_disposable
 from drkit.providers.provider import ProviderVolume
 from drkit.sources.volumes.volume_claims import NetworkVolume
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, RestoreMode
-from drkit.target.infrastructure import HETZNER, LAB
+from drkit.target.infrastructure import HETZNER
 
 HETZNER_DRIVER = "csi.hetzner.cloud"
 USE_BACKUP_HINT = "to fill new volumes from the backup instead, add --volumes backup"
@@ -40,7 +41,7 @@ class OldVolumes:
         return claim in self.replaced and not _is_replaceable(self.replaced[claim])
 
     def _should_reuse(self, claim: Ref, volume: NetworkVolume) -> bool:
-        is_copy = self._request.is_rehearsal or self._target.provider == LAB
+        is_copy = self._request.is_rehearsal or is_disposable(self._target.provider)
         if is_copy or any(name in volume.driver for name in NODE_STORAGE):
             return False
         has_dumps = any(name.startswith(f"database/{volume.cnpg}/") for name in self._draft.selected)

@@ -45,7 +45,7 @@ kind: Deployment
 metadata:
   name: cnpg-stand-in-controller-manager
   namespace: cnpg-system
-  labels: {app.kubernetes.io/name: cnpg-stand-in}
+  labels: {app.kubernetes.io/name: cloudnative-pg}  # the audit finds the operator by this label
 spec:
   replicas: 2
   selector:

@@ -198,7 +198,7 @@ def test_lab_token_is_not_sent_to_hetzner(config: Config) -> None:
         "the target has no SSH key"
     )
     assert checks["token targets.new.token"]["severity"] == "skipped"
-    assert "stand-in" in checks["token targets.new.token"]["message"]
+    assert "not sent to Hetzner" in checks["token targets.new.token"]["message"]
 
 
 def test_vault_host_check_reports_borg_version_and_key_restriction(
@@ -227,7 +227,7 @@ def test_allowed_drills_are_validated(config: Config) -> None:
     assert checks["drill watchdog"]["severity"] == "ok"
     config.document["drills"] = {"allow": ["worker-down", "database-disk-full"], "watchdog": "local"}
     message = config.check(expect=4)["allowed drills"]["message"]
-    assert message == "drills.allow: database-disk-full can only run in a lab"
+    assert message == "drills.allow: database-disk-full can only run on a disposable cluster"
 
 
 def test_watchdog_that_cannot_reach_the_provider_fails(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:

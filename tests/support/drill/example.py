@@ -125,7 +125,7 @@ def entries() -> list[RecordEntry]:
     phases = ((29.2, record.ARMED), (FAULT, record.SENT), (30.4, record.ACKNOWLEDGED), (31.2, record.CONFIRMED))
     body += [FaultPhase(at, 0, phase) for at, phase in phases]
     body += [FaultPhase(94.1, 0, record.REVERTING), FaultPhase(REVERTED, 0, record.REVERTED)]
-    begin = BeginEntry(0.0, RUN, parse_timestamp("2026-11-22T02:45:00.000Z"), DRILL, "0", "docfast", lab=True)
+    begin = BeginEntry(0.0, RUN, parse_timestamp("2026-11-22T02:45:00.000Z"), DRILL, "0", "docfast", disposable=True)
     return [begin, *sorted([*body, *events()], key=lambda entry: entry.at)]
 
 

@@ -96,7 +96,7 @@ class RecordBuilder:
     settle: float = 60.0
     needed: int = 3
     target: str = WORKER
-    stand_ins: tuple[str, ...] = ()
+    caveats: tuple[str, ...] = ()
     probes: list[Probe] = field(default_factory=list)
     requests: list[ProbeResult] = field(default_factory=list)
     rows: list[InstanceRows] = field(default_factory=list)
@@ -242,8 +242,8 @@ class RecordBuilder:
             drill=drill,
             version="0.7.0",
             cluster="docfast",
-            lab=True,
-            stand_ins=self.stand_ins,
+            disposable=True,
+            caveats=self.caveats,
             paths={probe.name: PATHS[probe.kind] for probe in self.probes if probe.kind in PATHS},
         )
         control = [

@@ -28,7 +28,7 @@ from drkit.drill.probes.prober_config import (
     TcpRequest,
 )
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
-from drkit.drill.target_cluster import find_stand_ins
+from drkit_lab.plugin import find_stand_ins
 from tests.support.cluster_views import snapshot_of
 
 ACCESS = ApiAccess("https://192.0.2.10:6443", b"", "", KubeCredentials(token="secret"))

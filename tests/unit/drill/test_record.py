@@ -27,7 +27,7 @@ from drkit.drill.record import (
 from tests.support.drill.example import DRILL
 
 ENTRIES: tuple[RecordEntry, ...] = (
-    BeginEntry(0.0, "run", datetime(2026, 1, 1, tzinfo=UTC), DRILL, "0", "", stand_ins=("operator",)),
+    BeginEntry(0.0, "run", datetime(2026, 1, 1, tzinfo=UTC), DRILL, "0", "", caveats=("operator",)),
     ProbeResult(0.0, "page", 0, 0.0, 0.0, "ok"),
     ProbeResult(
         1.5, "write", 3, 1.0, 1.1, "unknown", session=True, message="timeout", row=0, server="10.0.0.1", timeline=2

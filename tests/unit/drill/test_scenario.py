@@ -61,7 +61,7 @@ def test_omitted_keys_have_defaults(tmp_path: Path) -> None:
     assert probe.through is None
     assert (fault.after, fault.duration) == (0.0, 60.0)
     assert (scenario.steady.seconds, scenario.needed, scenario.settle) == (15.0, 25, 300.0)
-    assert (scenario.during, scenario.lab_only, scenario.suite) == (None, False, ())
+    assert (scenario.during, scenario.disposable_only, scenario.suite) == (None, False, ())
 
 
 def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 
 from drkit.common.errors import ConfigurationError
-from drkit.drill.target_cluster import require_lab
+from drkit.drill.target_cluster import require_own_nodes
 from drkit.providers.power_control import PowerControl
 
 
@@ -21,6 +21,6 @@ class FakeLabPower:
 def test_every_node_of_a_lab_must_be_a_lab_machine() -> None:
     """Copying a lab's drkit.yaml must not unlock every scenario on a real cluster."""
     power = cast("PowerControl", FakeLabPower())
-    require_lab("lab", ["server-1", "agent-1"], power)
-    with pytest.raises(ConfigurationError, match="k3s-w1 is not part of the lab lab"):
-        require_lab("lab", ["server-1", "k3s-w1"], power)
+    require_own_nodes("lab", ["server-1", "agent-1"], power)
+    with pytest.raises(ConfigurationError, match="k3s-w1 is not part of its cluster lab"):
+        require_own_nodes("lab", ["server-1", "k3s-w1"], power)

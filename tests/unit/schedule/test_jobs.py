@@ -91,7 +91,7 @@ def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
     assert "--accept-data-loss" not in jobs["rehearsal"].arguments
     assert jobs["rehearsal"].uses == BOTH_VAULTS
     assert "reap" in jobs
-    with pytest.raises(ConfigurationError, match="etcd is rehearsed in a lab"):
+    with pytest.raises(ConfigurationError, match="etcd is rehearsed only without `to`"):
         _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
     for other in ("old", "nowhere"):
         with pytest.raises(ConfigurationError, match="expected a target under clusters that has servers"):

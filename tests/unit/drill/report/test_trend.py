@@ -10,6 +10,7 @@ from statistics import median
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.views.workload_views import DeploymentView
 from drkit.common.clock import parse_timestamp
 from drkit.common.values import to_document
 from drkit.drill import history, record
@@ -18,6 +19,7 @@ from drkit.drill.record import record_journal
 from drkit.drill.report import trend, verdict_text
 from drkit.drill.report.suite_report import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
+from drkit_lab.plugin import PROVIDER
 from tests.support.drill import example, record_builder
 from tests.unit.drill.report.test_verdict_text import EVIL
 
@@ -67,12 +69,12 @@ def test_text_trend_lists_runs_median_and_worst() -> None:
 
 
 def test_trend_with_stand_ins_has_disclaimer() -> None:
-    verdicts = [verdict.replace(stand_ins=("CloudNativePG's operator",)) for verdict in example.nightly_verdicts()]
-    label = "these windows neither prove nor refute what is claimed of the reference cluster"
-    assert (
-        trend.render_trend(trend.build_trend(example.SCENARIO, verdicts))[1]
-        == f"stand-ins: CloudNativePG's operator: {label}"
+    caveats = PROVIDER.drill_caveats(
+        [DeploymentView.model_validate({"metadata": {"namespace": "a", "name": "stand-in"}})]
     )
+    verdicts = [verdict.replace(caveats=caveats) for verdict in example.nightly_verdicts()]
+    label = "these windows neither prove nor refute what is claimed of the reference cluster"
+    assert trend.render_trend(trend.build_trend(example.SCENARIO, verdicts))[1] == f"stand-ins: a/stand-in: {label}"
     assert label not in "".join(trend.render_trend(trend.build_trend(example.SCENARIO, example.nightly_verdicts())))
 
 

@@ -131,7 +131,7 @@ def test_unfinished_restore_is_detected_by_suspended_workloads() -> None:
     assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 2 more")
     (refusal,) = find_refusals(
         Drill(scenario="d", title="", steady_seconds=1.0, probes=(), injections=(), needed=3, settle_seconds=60.0),
-        Preconditions(NOON, lab=True, restores=(message,)),
+        Preconditions(NOON, disposable=True, restores=(message,)),
     )
     assert (refusal.code, is_forced(refusal.code, [ALL])) == ("restoring", True)
 
@@ -261,7 +261,7 @@ def collect_for_test(
     drills: DrillsConfig,
     catalog: Callable[[], Catalog],
     *,
-    lab: bool,
+    disposable: bool,
     holder: str = "",
     nodes: Sequence[Object] = (),
 ) -> Preconditions:
@@ -269,7 +269,7 @@ def collect_for_test(
     return collect_preconditions(
         now=NOON,
         drills=drills,
-        lab=lab,
+        disposable=disposable,
         snapshot=snapshot_of({"Node": nodes}),
         api=connect(api_server.access, FAIL_FAST_LIMITS),
         read_catalog=catalog,
@@ -279,14 +279,14 @@ def collect_for_test(
 
 def test_backup_age_is_checked_outside_labs_or_with_explicit_limit(api_server: MemoryApi) -> None:
     load_catalog = partial(make_catalog, point(verified="checksums"))
-    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).backup == BackupAge()
-    assert collect_for_test(api_server, DrillsConfig(backup_limit=60.0), load_catalog, lab=True).backup == BackupAge(
-        NOON, limit=60.0
-    )
-    assert collect_for_test(api_server, DrillsConfig(), load_catalog, lab=False).backup == BackupAge(
+    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, disposable=True).backup == BackupAge()
+    assert collect_for_test(
+        api_server, DrillsConfig(backup_limit=60.0), load_catalog, disposable=True
+    ).backup == BackupAge(NOON, limit=60.0)
+    assert collect_for_test(api_server, DrillsConfig(), load_catalog, disposable=False).backup == BackupAge(
         NOON, limit=BACKUP_LIMIT
     )
-    assert collect_for_test(api_server, DrillsConfig(), unreachable_catalog, lab=False).backup == BackupAge(
+    assert collect_for_test(api_server, DrillsConfig(), unreachable_catalog, disposable=False).backup == BackupAge(
         error="the box does not answer", limit=BACKUP_LIMIT
     )
 
@@ -314,12 +314,14 @@ def test_watchdog_address_is_resolved_to_node_name(api_server: MemoryApi, watchd
     node = {"metadata": {"name": "w1"}, "status": {"addresses": addresses}}
     assert (
         collect_for_test(
-            api_server, DrillsConfig(watchdog=watchdog), forbidden_catalog, lab=True, nodes=[node]
+            api_server, DrillsConfig(watchdog=watchdog), forbidden_catalog, disposable=True, nodes=[node]
         ).watchdog
         == "w1"
     )
     assert (
-        collect_for_test(api_server, DrillsConfig(watchdog="local"), forbidden_catalog, lab=True, nodes=[node]).watchdog
+        collect_for_test(
+            api_server, DrillsConfig(watchdog="local"), forbidden_catalog, disposable=True, nodes=[node]
+        ).watchdog
         == "local"
     )
 
@@ -330,11 +332,11 @@ def test_own_lease_is_not_a_conflict(api_server: MemoryApi) -> None:
     ) as lease:
         assert (
             collect_for_test(
-                api_server, DrillsConfig(), forbidden_catalog, lab=True, holder=lease.identity
+                api_server, DrillsConfig(), forbidden_catalog, disposable=True, holder=lease.identity
             ).lease_holder
             is None
         )
-        other = collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).lease_holder
+        other = collect_for_test(api_server, DrillsConfig(), forbidden_catalog, disposable=True).lease_holder
         assert other is not None
         assert other.holder == lease.identity
-    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).lease_holder is None
+    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, disposable=True).lease_holder is None

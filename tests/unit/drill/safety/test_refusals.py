@@ -37,7 +37,7 @@ from tests.support.cluster_views import make_node
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 SERVERS = tuple(make_node(f"s{number}", ready=True) for number in (1, 2, 3))
-HEALTHY_LAB = Preconditions(NOON, lab=True, watchdog="local", members=SERVERS)
+HEALTHY_LAB = Preconditions(NOON, disposable=True, watchdog="local", members=SERVERS)
 
 
 def drill(*faults: tuple[str, str, float, float]) -> Drill:
@@ -85,17 +85,19 @@ def test_single_worker_fault_in_healthy_lab_is_allowed() -> None:
 
 
 def test_real_cluster_requires_allowlist_even_with_force() -> None:
-    real = replace(HEALTHY_LAB, lab=False)
+    real = replace(HEALTHY_LAB, disposable=False)
     assert refusal_names(single_fault(), real) == ["not-allowed"]
     assert refusal_names(single_fault(), replace(real, allowed=("worker-down",))) == []
     (refusal,) = find_refusals(single_fault(), replace(real, assessments=(FaultAssessment(),)))
     assert blocking_refusals([refusal], FORCEABLE) == (refusal,)
 
 
-def test_lab_only_scenario_is_refused_despite_allowlist() -> None:
-    planned = single_fault().replace(lab_only=True)
+def test_disposable_only_scenario_is_refused_despite_allowlist() -> None:
+    planned = single_fault().replace(disposable_only=True)
     assert refusal_names(planned, HEALTHY_LAB) == []
-    assert "for labs only" in refusal_message(planned, replace(HEALTHY_LAB, lab=False, allowed=("worker-down",)))
+    assert "has disposable_only" in refusal_message(
+        planned, replace(HEALTHY_LAB, disposable=False, allowed=("worker-down",))
+    )
 
 
 def test_impossible_fault_is_refused_with_reason() -> None:

@@ -1,0 +1,52 @@
+"""The provider ``lab``, as drkit finds it through its entry point."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from drkit.cluster.views.workload_views import WorkloadView
+from drkit.common.progress import Reporter
+from drkit.providers.plugins import ProviderPlugin
+from drkit.providers.power_control import BalancerCheck, PowerControl
+from drkit.providers.provider import Provider
+from drkit_lab import docker_engine
+from drkit_lab.balancer_checks import read_lab_health_checks
+from drkit_lab.lab_provider import LabPower, LabProvider
+
+_CAVEAT = "these windows neither prove nor refute what is claimed of the reference cluster"
+
+
+class LabPlugin(ProviderPlugin):
+    """Servers are containers of the lab that has the cluster's name."""
+
+    disposable = True
+    default_server = ("node", "node", "lab")
+    default_balancer = "balancer"
+
+    def create_provider(self, cluster: str, reporter: Reporter) -> Provider:
+        return LabProvider(docker_engine.connect(), cluster, reporter)
+
+    def create_power_control(self, cluster: str) -> PowerControl:
+        return LabPower(docker_engine.connect(), cluster)
+
+    def balancer_checks(self, cluster: str) -> tuple[BalancerCheck, ...]:
+        return read_lab_health_checks(cluster)
+
+    def drill_caveats(self, workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
+        names = find_stand_ins(workloads)
+        return (f"stand-ins: {', '.join(names)}: {_CAVEAT}",) if names else ()
+
+    def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
+        return ("lab", "rehearse", "--mode", mode)
+
+
+PROVIDER = LabPlugin()
+
+
+def find_stand_ins(workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
+    """Return the workloads whose name or labels mark them as simulations of a real component."""
+    return tuple(sorted({str(workload.ref) for workload in workloads if _is_stand_in(workload)}))
+
+
+def _is_stand_in(workload: WorkloadView) -> bool:
+    return any("stand-in" in word for word in (workload.name, *workload.labels.values()))
