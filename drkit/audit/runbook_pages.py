@@ -36,7 +36,7 @@ _EXIT_ANNOTATION: Final = re.compile(r"^(```\w+) exit=\d+$", re.MULTILINE)
 
 _NAME_END: Final = r"(?![\w-])"
 _SYSTEM_NAMESPACES: Final = frozenset({"kube-system", "cnpg-system", "cert-manager"})
-_HETZNER, _SSH = "hetzner", "ssh"
+_SSH = "ssh"
 _SHELL_SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*\Z")
 """Names end up in commands that users paste into a shell."""
 _SQL_SAFE_NAME: Final = re.compile(r"[a-z_][a-z0-9_]*\Z")

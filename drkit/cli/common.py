@@ -10,7 +10,6 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
@@ -25,7 +24,6 @@ from drkit.common.text_format import fit_table, printable, printable_json, print
 
 if TYPE_CHECKING:
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
-    from drkit.service.monitor.status_assessment import StatusAssessment
     from drkit.vault.site import Site
 
 
@@ -70,34 +68,6 @@ def exit_codes_help(*codes: int) -> str:
     all_codes = (0, *codes, 1, 2, 4, 130)
     listing = " · ".join(f"{code} {EXIT_CODES[code]}" for code in sorted(set(all_codes)))
     return f"Exit codes: {listing}"
-
-
-def read_cluster_status(site: Site) -> tuple[StatusAssessment, DrkitError | None]:
-    """Return the cluster's status, and the error if no vault could be read."""
-    from drkit.common.clock import SystemClock
-    from drkit.common.config.loader import read_config_text
-    from drkit.service.monitor import status_facts
-    from drkit.service.monitor.status_assessment import assess_status
-    from drkit.service.monitor.status_facts import gather_facts
-    from drkit.service.schedule import job_records
-    from drkit.sources.kinds import read_continuous_status
-    from drkit.vault.points import catalog
-    from drkit.vault.points.archive_names import slug
-    from drkit.vault.points.missing_archives import read_all_recorded_archives
-
-    # Read the records first: a backup sealed after the vaults were listed would look missing.
-    recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
-    listings = catalog.list_vaults(slug(site.config.cluster.name), site.vaults)
-    now = SystemClock().now()
-    job_states = job_records.read_job_facts(site.config, site.file, now)
-    escrow_state = status_facts.read_escrow_facts(site.config, read_config_text(site.file))
-    collected = gather_facts(site.config, site.vaults, site.verifier, recorded, listings, now, job_states, escrow_state)
-    collected = replace(
-        collected,
-        scheduler=job_records.read_scheduler_facts(site.config),
-        continuous=read_continuous_status(site, reporter()),
-    )
-    return assess_status(collected), listings.fatal_error
 
 
 def reporter() -> PlainReporter | TerminalReporter | JsonReporter:

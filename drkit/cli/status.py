@@ -15,7 +15,6 @@ from drkit.cli.common import (
     is_verbose,
     print_line,
     print_lines,
-    read_cluster_status,
     reporter,
     show_json,
     write_report,
@@ -51,16 +50,17 @@ def status(
     --verbose, also shows every source, vault, drill, restore and job.
     """
     from drkit.service.monitor import status_report
-    from drkit.service.monitor.status_assessment import SAFE
+    from drkit.service.monitor.cluster_status import SAFE
+    from drkit.service.read_status import read_status
     from drkit.vault.site import open_site
 
-    result, vault_error = read_cluster_status(open_site(config_file, uses_records=True))
+    result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
     if html is not None:
         write_report(html, status_report.render_status_html(result))
     if vault_error is not None:
         raise vault_error
     if as_json:
-        show_json(result.as_json())
+        show_json(result)
     else:
         print_lines(status_report.render_status_text(result, brief=not is_verbose()))
     if result.verdict != SAFE:
@@ -94,6 +94,8 @@ def metrics(
     """
     from drkit.common.errors import UsageError
     from drkit.service.monitor import prometheus
+    from drkit.service.monitor.gauges import build_samples
+    from drkit.service.read_status import read_status
     from drkit.vault.site import open_site
 
     if serve is not None and (textfile is not None or push or as_json):
@@ -102,7 +104,7 @@ def metrics(
     if serve is not None:
         _serve_metrics(site, address, serve, every)
         return
-    assessment, _ = read_cluster_status(site)
+    assessment, _ = read_status(site, reporter())
     if textfile is None and not push and not as_json:
         print(mask(prometheus.render_metrics(assessment)), end="")
     try:
@@ -112,7 +114,7 @@ def metrics(
         if push:
             prometheus.push_metrics(assessment, push, site.config.metrics.part)
     if as_json:
-        show_json({"metrics": prometheus.metrics_as_json(assessment)})
+        show_json({"metrics": build_samples(assessment)})
 
 
 def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None:
@@ -120,14 +122,15 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
     from drkit.common import process
     from drkit.common.errors import DrkitError
     from drkit.service.monitor import prometheus
+    from drkit.service.read_status import read_status
 
-    assessment, _ = read_cluster_status(site)
+    assessment, _ = read_status(site, reporter())
     with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
         progress.note(f"serving metrics on {address} port {bound_port}")
         while True:
             process.pause(interval)
             try:
-                assessment, _ = read_cluster_status(site)
+                assessment, _ = read_status(site, reporter())
             except DrkitError as error:
                 progress.warn(error.message)
 
@@ -146,15 +149,14 @@ def notify(
     """
     from drkit.common.clock import SystemClock
     from drkit.service.monitor.notifier import Notifier
+    from drkit.service.read_status import read_status
     from drkit.vault.site import open_site
 
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(site.config, SystemClock(), progress)
-        message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(site)[0])
+        message = notifier.send_test() if test else notifier.notify_status(read_status(site, reporter())[0])
     if as_json:
-        show_json(
-            {"sent": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
-        )
+        show_json({"sent": message})
         return
     print_line("nothing new to report" if message is None else f"{message.title}\n{message.body}")

@@ -6,14 +6,14 @@ import json
 import os
 import re
 from collections.abc import Sequence
-from html import escape
 
 _MIN_WRAPPED_COLUMN = 24
 _COMMAND_START = r"""
     (?: drkit[ ](?:audit|backup|check|cronjobs|drill|harden|init|keys|metrics|notify|points|prune|restore|runbook
                   |schedule|status|support-bundle|vault|verify|accept-loss|extract|rehearse|teardown)\b
       | (?:kubectl|hcloud|etcdctl|etcdutl|ssh-keygen|ssh-add|systemctl|journalctl|sudo|chmod|usermod|rm|mv|pipx)[ ]
-      | (?:age|df|docker|ssh)[ ]- | export[ ]\w+= | (?<=:[ ])drkit[ ]\w+[ ]\w+[ ]-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
+      | (?:age|df|docker|ssh)[ ]- | export[ ]\w+=
+      | (?<=:[ ])drkit[ ]\w+[ ]\w+[ ]-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
 """
 _UNBREAKABLE = re.compile(
     rf"""
@@ -92,11 +92,6 @@ def printable_json(document: object, *, indent: int | None = 2) -> str:
     """Serialize a document with escapes for all characters that could manipulate a terminal."""
     text = json.dumps(document, indent=indent, ensure_ascii=False)
     return re.sub(r"[^\n -~]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text)
-
-
-def escape_html(text: str) -> str:
-    """Escape text for HTML or SVG, and replace control characters other than newlines."""
-    return escape("".join("\n" if character == "\n" else printable(character) for character in text))
 
 
 def join_truncated(names: Sequence[str], limit: int) -> str:

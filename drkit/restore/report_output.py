@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from drkit.common import state
-from drkit.common.html import TimeAxis
 from drkit.common.pages import compile_templates, render_page
 from drkit.common.redaction import mask, mask_document
 from drkit.common.text_format import format_age, format_duration, format_size, format_table, printable, printable_json
+from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.restore.restore_report import RestoreReport
 

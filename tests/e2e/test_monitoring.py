@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from drkit.common.clock import parse_timestamp
 from drkit.common.progress import PlainReporter
 from drkit.service.monitor import prometheus
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts
@@ -124,8 +125,10 @@ def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, smal
 
 
 def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> None:
-    job = JobFacts("backup", "backup", failing=False, exit_code=0, succeeded="2026-03-01T12:01:00Z")
-    prometheus.push_metrics(sample_status(jobs=(job,), escrow=EscrowFacts("2026-03-01T12:00:00Z")), gateway)
+    job = JobFacts("backup", "backup", failing=False, exit_code=0, succeeded=parse_timestamp("2026-03-01T12:01:00Z"))
+    prometheus.push_metrics(
+        sample_status(jobs=(job,), escrow=EscrowFacts(parse_timestamp("2026-03-01T12:00:00Z"))), gateway
+    )
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     queries = {(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())}
     with run_prometheus(tmp_path, gateway) as address:

@@ -65,7 +65,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     assert {entry["point"] for entry in plan["sources"]} == {newest["id"]}
     status = site.run("status", "--json", expect=24).json()
     assert status["verdict"] == "at risk"
-    assert any(f"{newest['id']} is incomplete in vault offsite" in finding["text"] for finding in status["findings"])
+    assert any(f"{newest['id']} is incomplete in vault offsite" in finding["message"] for finding in status["findings"])
     verification = site.run("verify", "--json", expect=None).json()
     assert (verification["verified"], len(verification["unreachable"])) == (False, 1)
 

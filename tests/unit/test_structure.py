@@ -1,5 +1,6 @@
 """Rules for the source tree. The order of the packages is checked by import-linter; see ``pyproject.toml``."""
 
+import ast
 import dataclasses
 import re
 from collections import defaultdict
@@ -53,6 +54,26 @@ def test_text_and_names_use_standard_terms() -> None:
     test_names = " ".join(name for text in tests for name in re.findall(r"def (test_\w+)", text))
     texts = {**SOURCES, "names of tests": test_names}
     assert {path: found for path, text in texts.items() if (found := pattern.findall(text))} == {}
+
+
+def test_no_string_contains_html() -> None:
+    """Pages are templates, where escaping cannot be forgotten."""
+    markup = re.compile(r'</[a-z][a-z0-9]*>|<[a-z]+ [\w-]+="|<(?:!doctype|p|li|td|br|div|span|svg)[ >]', re.IGNORECASE)
+    assert markup.search((ROOT / "drkit/templates/page.html").read_text(encoding="utf-8"))
+    found = [
+        f"{path}:{node.lineno}"
+        for path, text in SOURCES.items()
+        if path.startswith("drkit/") and markup.search(text)
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and markup.search(node.value)
+    ]
+    assert found == []
+
+
+def test_drkit_knows_neither_the_lab_nor_a_stand_in() -> None:
+    pattern = re.compile(rb"(?<![a-z])(?:labs?|stand[-_]?ins?)(?![a-z])", re.IGNORECASE)
+    files = [path for path in (ROOT / "drkit").rglob("*.*") if "__pycache__" not in path.parts]
+    assert [str(path) for path in files if pattern.search(path.read_bytes())] == []
 
 
 def test_no_file_has_more_than_500_lines() -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 
-from drkit.common.html import TimeAxis
+from drkit.common.time_axis import TimeAxis
 from drkit.drill import record
 from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult, RecordEntry
 from drkit.drill.report import verdict_text

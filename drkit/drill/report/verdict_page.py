@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drkit.common.html import TimeAxis
 from drkit.common.pages import render_page
 from drkit.common.text_format import format_duration
+from drkit.common.time_axis import TimeAxis
 from drkit.drill.record import RecordEntry
 from drkit.drill.report import timeline_rows, verdict_text
 from drkit.drill.report.timeline import ChartSpan, DrillTimeline

@@ -1,6 +1,7 @@
 """Alerts from job events and status findings, and the messages about them.
 
-An alert is reported when it starts, at the reminder interval while it lasts, and when it is resolved.
+An alert is a finding, with its subject as the key. It is reported when it starts, at the reminder interval
+while it continues, and when it is resolved.
 """
 
 from __future__ import annotations
@@ -11,12 +12,17 @@ from datetime import datetime
 from typing import Literal
 
 from drkit.backup.shrinkage import SHRINKAGE_KEY_PREFIX
-from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import EXIT_CODES
+from drkit.common.findings import Finding
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
+from drkit.common.values import Timestamp
+from drkit.service.monitor.cluster_status import (
+    OVERDUE,
+    VAULTS_BUSY,
+    ClusterStatus,
+)
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
-from drkit.service.monitor.status_assessment import NOTE, VAULTS_BUSY, StatusAssessment
 
 NotificationKind = Literal["failure", "recovery", "missed"]
 _MAX_LINES = 10
@@ -39,22 +45,12 @@ _HINTS = {
 
 
 @dataclass(frozen=True)
-class Alert:
-    """A failure or a missed run. ``key`` identifies the same alert across runs."""
-
-    key: str
-    kind: Literal["failure", "missed"]
-    text: str
-    hint: str
-
-
-@dataclass(frozen=True)
 class SentAlert:
-    """A reported alert, with the times of its first and last notification (RFC 3339, UTC)."""
+    """A reported alert, with the times of its first and last notification."""
 
     text: str
-    since: str
-    at: str
+    since: Timestamp
+    at: Timestamp
 
 
 SentAlerts = dict[str, SentAlert]
@@ -65,8 +61,8 @@ SentAlerts = dict[str, SentAlert]
 class AlertChanges:
     """The alerts to include in the next notification."""
 
-    new: tuple[Alert, ...] = ()
-    reminders: tuple[Alert, ...] = ()
+    new: tuple[Finding, ...] = ()
+    reminders: tuple[Finding, ...] = ()
     resolved: Mapping[str, SentAlert] = field(default_factory=dict)
     resolved_silently: frozenset[str] = frozenset()
     """Keys of alerts that are resolved while recovery notifications are disabled."""
@@ -86,7 +82,7 @@ class Notification:
 
 def select_changes(
     sent: SentAlerts,
-    alerts: Iterable[Alert],
+    alerts: Iterable[Finding],
     resolved_keys: Collection[str],
     now: datetime,
     enabled_kinds: Collection[NotificationKind],
@@ -98,10 +94,10 @@ def select_changes(
         remind_after: seconds between reminders.
     """
     new, reminders = [], []
-    for alert in {alert.key: alert for alert in alerts}.values():
-        if alert.kind not in enabled_kinds:
+    for alert in {alert.subject: alert for alert in alerts}.values():
+        if _kind(alert) not in enabled_kinds:
             continue
-        previous = sent.get(alert.key)
+        previous = sent.get(alert.subject)
         if previous is None:
             new.append(alert)
         elif _seconds_since(previous.at, now) >= remind_after * _REMINDER_TOLERANCE:
@@ -112,26 +108,25 @@ def select_changes(
     return AlertChanges(tuple(new), tuple(reminders), resolved)
 
 
-def _seconds_since(moment: str, now: datetime) -> float:
-    """Treat invalid and future times as long ago: a duplicate notification is better than none."""
-    try:
-        seconds = (now - parse_timestamp(moment)).total_seconds()
-    except ValueError:
-        return float("inf")
-    return seconds if seconds >= 0 else float("inf")
+def _kind(alert: Finding) -> NotificationKind:
+    return "missed" if alert.code == OVERDUE else "failure"
+
+
+def _seconds_since(moment: datetime, now: datetime) -> float:
+    """Treat a future time as long ago: a duplicate notification is better than none."""
+    return (now - moment).total_seconds() if moment <= now else float("inf")
 
 
 def record_sent(sent: SentAlerts, changes: AlertChanges, now: datetime) -> SentAlerts:
     """Return the reported alerts as they are after the changes have been sent."""
-    timestamp = format_timestamp(now)
     updated = {
         key: value
         for key, value in sent.items()
         if key not in changes.resolved and key not in changes.resolved_silently
     }
     for alert in (*changes.new, *changes.reminders):
-        updated[alert.key] = SentAlert(
-            sanitize_line(alert.text), sent[alert.key].since if alert.key in sent else timestamp, timestamp
+        updated[alert.subject] = SentAlert(
+            sanitize_line(alert.message), sent[alert.subject].since if alert.subject in sent else now, now
         )
     return updated
 
@@ -141,24 +136,26 @@ def compose_notification(cluster: str, changes: AlertChanges, sent: SentAlerts, 
     alerts = (*changes.new, *changes.reminders)
     kind: NotificationKind = "recovery"
     if alerts:
-        kind = "failure" if any(alert.kind == "failure" for alert in alerts) else "missed"
+        kind = "failure" if any(_kind(alert) == "failure" for alert in alerts) else "missed"
     lines = [_format_alert(alert) for alert in changes.new]
-    lines += [f"{_format_alert(alert)} (for {_format_duration(sent[alert.key], now)})" for alert in changes.reminders]
+    lines += [
+        f"{_format_alert(alert)} (for {_format_duration(sent[alert.subject], now)})" for alert in changes.reminders
+    ]
     lines += [f"resolved after {_format_duration(alert, now)}: {alert.text}" for alert in changes.resolved.values()]
     hints = [f"next: {hint}" for hint in dict.fromkeys(alert.hint for alert in alerts if alert.hint)]
     body = "\n".join([*_limit_lines(lines), *_limit_lines(hints)])
     return Notification(kind, sanitize_line(f"{cluster}: {_format_title(alerts, changes)}"), mask(body))
 
 
-def _format_title(alerts: Sequence[Alert], changes: AlertChanges) -> str:
+def _format_title(alerts: Sequence[Finding], changes: AlertChanges) -> str:
     if not alerts:
         first = next(iter(changes.resolved.values()))
         return f"resolved: {first.text}" if len(changes.resolved) == 1 else f"{len(changes.resolved)} problems resolved"
-    return alerts[0].text if len(alerts) == 1 else f"{len(alerts)} problems: {alerts[0].text}"
+    return alerts[0].message if len(alerts) == 1 else f"{len(alerts)} problems: {alerts[0].message}"
 
 
-def _format_alert(alert: Alert) -> str:
-    return f"overdue: {alert.text}" if alert.kind == "missed" else alert.text
+def _format_alert(alert: Finding) -> str:
+    return f"overdue: {alert.message}" if alert.code == OVERDUE else alert.message
 
 
 def _format_duration(alert: SentAlert, now: datetime) -> str:
@@ -179,10 +176,10 @@ def sanitize_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
 
 
-def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> tuple[list[Alert], list[str]]:
+def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> tuple[list[Finding], list[str]]:
     """Return an event's alerts and the keys that it resolves. ``reported`` holds the keys of open alerts."""
     alerts, resolved = _job_alerts(event)
-    alerts += [Alert(notice.subject, "failure", notice.message, notice.hint) for notice in event.shrinkage]
+    alerts += event.shrinkage
     if event.kind == BACKUP and event.exit_code == 0:
         # The job backup/GROUP has seen the vaults of its own group only.
         prefix = SHRINKAGE_KEY_PREFIX + event.job.partition("/")[2]
@@ -191,19 +188,20 @@ def alerts_from_event(event: JobEvent, reported: Iterable[str] = ()) -> tuple[li
     return alerts, resolved
 
 
-def _job_alerts(event: JobEvent) -> tuple[list[Alert], list[str]]:
+def _job_alerts(event: JobEvent) -> tuple[list[Finding], list[str]]:
     failing, missed = _job_keys(event.job)
     if event.change is JobChange.MISSED:
         count = f"{event.missed} runs" if event.missed > 1 else "a run"
         text = f"the job {event.job} missed {count}"
-        return [Alert(missed, "missed", text, f"check that the scheduler is running: {_SHOW_SCHEDULE}")], []
+        hint = f"check that the scheduler is running: {_SHOW_SCHEDULE}"
+        return [Finding(code=OVERDUE, subject=missed, message=text, hint=hint)], []
     if event.change in {JobChange.SUCCESS, JobChange.RECOVERY}:
         return [], [failing, missed]
     if event.change is JobChange.INTERRUPTED:
         return [], []
     code = "" if event.exit_code is None else f" ({event.exit_code}: {EXIT_CODES.get(event.exit_code, 'ended')})"
     text = f"the job {event.job} failed{code}: {event.summary}"
-    return [Alert(failing, "failure", text, _HINTS.get(event.kind, _SHOW_SCHEDULE))], []
+    return [Finding(subject=failing, message=text, hint=_HINTS.get(event.kind, _SHOW_SCHEDULE))], []
 
 
 def _job_keys(job: str) -> tuple[str, str]:
@@ -211,24 +209,19 @@ def _job_keys(job: str) -> tuple[str, str]:
     return f"job/{job}", f"job/{job}/missed"
 
 
-def alerts_from_status(assessment: StatusAssessment, reported: Iterable[str]) -> tuple[list[Alert], list[str]]:
-    """Return the alerts of a status assessment and the reported keys that are resolved.
+def alerts_from_status(status: ClusterStatus, reported: Iterable[str]) -> tuple[list[Finding], list[str]]:
+    """Return the alerts of a status and the reported keys that are resolved.
 
     While a vault is unreachable, alerts that depend on vault contents stay open.
     """
-    alerts = [
-        Alert(finding.key, "missed" if finding.overdue else "failure", finding.text, finding.hint)
-        for finding in assessment.findings
-        if finding.severity != NOTE and finding.key != VAULTS_BUSY
-    ]
-    active = {alert.key for alert in alerts}
-    vault_unreachable = any(not vault.reachable for vault in assessment.facts.vaults)
+    alerts = [finding for finding in status.findings if finding.is_failure and finding.subject != VAULTS_BUSY]
+    active = {alert.subject for alert in alerts}
+    vault_unreachable = any(not vault.reachable for vault in status.vaults)
     resolved = []
     for key in reported:
+        was_checked = not vault_unreachable or key.startswith("vault")
         if key.startswith("job/"):
-            was_checked = bool(assessment.facts.jobs)
-        else:
-            was_checked = not vault_unreachable or key.startswith("vault")
+            was_checked = bool(status.jobs)
         if was_checked and key not in active:
             resolved.append(key)
     return alerts, resolved

@@ -5,29 +5,26 @@ URLs contain tokens, so they never appear in error messages.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit, urlunsplit
-from uuid import uuid4
 
 import urllib3
-from pydantic import TypeAdapter, ValidationError
 
-from drkit.cluster.kube import fields
 from drkit.common import process, state
-from drkit.common.clock import Clock, format_timestamp
+from drkit.common.clock import Clock
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask, register_secret
+from drkit.common.state_files import StateFile
 from drkit.service.monitor import alerts
+from drkit.service.monitor.alert_queue import UndeliveredAlerts, delete_undelivered, queue_undelivered, read_undelivered
 from drkit.service.monitor.alerts import (
-    Alert,
     Notification,
     SentAlert,
     SentAlerts,
@@ -36,8 +33,10 @@ from drkit.service.monitor.alerts import (
     sanitize_line,
     select_changes,
 )
+from drkit.service.monitor.cluster_status import (
+    ClusterStatus,
+)
 from drkit.service.monitor.job_events import JobChange, JobEvent
-from drkit.service.monitor.status_assessment import StatusAssessment
 from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
@@ -54,7 +53,6 @@ _SUFFIXES: dict[PingSignal, str] = {"start": "/start", "success": "", "fail": "/
 _FIRST_ERROR_STATUS = 300
 """Redirects are not followed: they indicate a wrong URL."""
 
-_MAX_FILE_BYTES = 4 * 1024 * 1024
 
 _LOCK_WAIT_SECONDS = 60.0
 _PING_SIGNALS: dict[JobChange, PingSignal] = {
@@ -163,86 +161,6 @@ def register_url_secrets(url: str) -> str:
     return url
 
 
-@dataclass(frozen=True)
-class UndeliveredAlerts:
-    """Queued alerts. They are sent with the next job event, even if they are resolved by then.
-
-    Attributes:
-        alerts: the latest version of each alert, by key.
-        first_seen: the first occurrence of each alert, including resolved alerts.
-    """
-
-    alerts: dict[str, Alert] = field(default_factory=dict)
-    first_seen: SentAlerts = field(default_factory=dict)
-    files: tuple[Path, ...] = ()
-
-    def merge(
-        self, sent: SentAlerts, alerts: Iterable[Alert], resolved_keys: Iterable[str], *, notify_recovery: bool
-    ) -> tuple[SentAlerts, list[Alert], tuple[str, ...]]:
-        """Merge the queue into the reported alerts, active alerts and resolved keys, for ``select_changes``.
-
-        A queued alert that has ended is reported as resolved. If recovery notifications are disabled, it is reported as
-        the original alert.
-        """
-        active, ended_keys = list(alerts), set(resolved_keys)
-        active_keys = {alert.key for alert in active}
-        resolved = {key: entry for key, entry in self.first_seen.items() if key in ended_keys or key not in self.alerts}
-        resolved = {key: entry for key, entry in resolved.items() if key not in active_keys and notify_recovery}
-        active += [alert for key, alert in self.alerts.items() if key not in active_keys and key not in resolved]
-        return {**resolved, **sent}, active, tuple({*ended_keys, *resolved} - {alert.key for alert in active})
-
-
-@dataclass(frozen=True)
-class _QueueEntry:
-    active: tuple[Alert, ...]
-    first_seen: dict[str, SentAlert]
-    at: str
-
-
-_QUEUE_ENTRY = TypeAdapter(_QueueEntry)
-
-
-def read_undelivered(directory: Path) -> UndeliveredAlerts:
-    """Read the queue. Unreadable files are skipped, and later deleted with the others."""
-    files = tuple(sorted(directory.glob("*.json"), key=lambda path: path.name))
-    queued = UndeliveredAlerts(files=files)
-    for path in files:
-        try:
-            if path.stat().st_size > _MAX_FILE_BYTES:
-                continue
-            entry = _QUEUE_ENTRY.validate_json(path.read_bytes())
-        except (OSError, ValidationError):
-            continue
-        for key, first in entry.first_seen.items():
-            queued.first_seen.setdefault(key, first)
-        for alert in entry.active:
-            queued.alerts[alert.key] = alert
-            queued.first_seen.setdefault(alert.key, SentAlert(alert.text, entry.at, entry.at))
-    return queued
-
-
-def queue_undelivered(
-    directory: Path, alerts: Iterable[Alert], first_seen: Mapping[str, SentAlert], timestamp: str
-) -> None:
-    """Add active and resolved alerts to the queue.
-
-    Each call writes its own file, so it needs no lock while another process is sending.
-
-    Args:
-        first_seen: the resolved alerts, and the first occurrence of active alerts that were queued before.
-        timestamp: the current time (RFC 3339, UTC).
-    """
-    entry = _QueueEntry(tuple(alerts), dict(first_seen), timestamp)
-    if entry.active or entry.first_seen:
-        state.write_durably(directory / f"{timestamp.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(entry)))
-
-
-def delete_undelivered(queued: UndeliveredAlerts) -> None:
-    """Delete queue files whose alerts were delivered or queued again."""
-    for path in queued.files:
-        path.unlink(missing_ok=True)
-
-
 class Notifier:
     """Sender of notifications and dead man's switch pings. Safe to use from several threads and processes.
 
@@ -305,7 +223,7 @@ class Notifier:
         if error:
             self._reporter.warn(f"notify.ping.{name}: {error}")
 
-    def notify_status(self, assessment: StatusAssessment) -> Notification | None:
+    def notify_status(self, status: ClusterStatus) -> Notification | None:
         """Send the changes in the cluster's status. Return the notification, or None if nothing changed.
 
         Raises:
@@ -313,7 +231,7 @@ class Notifier:
             DeliveryFailed: no service accepted the notification; the next call retries.
         """
         self._require_services()
-        return self._send_changes(lambda sent: alerts.alerts_from_status(assessment, sent))
+        return self._send_changes(lambda sent: alerts.alerts_from_status(status, sent))
 
     def send_test(self) -> Notification:
         """Send a test notification.
@@ -342,7 +260,7 @@ class Notifier:
 
     def _send_changes(
         self,
-        find_alerts: Callable[[SentAlerts], tuple[Iterable[Alert], Iterable[str]]],
+        find_alerts: Callable[[SentAlerts], tuple[Iterable[Finding], Iterable[str]]],
         *,
         queue_on_failure: bool = False,
     ) -> Notification | None:
@@ -356,9 +274,9 @@ class Notifier:
             return None
         now = self._clock.now()
 
-        def enqueue(active: Iterable[Alert], first_seen: Mapping[str, SentAlert]) -> None:
+        def enqueue(active: Iterable[Finding], first_seen: Mapping[str, SentAlert]) -> None:
             if queue_on_failure:
-                queue_undelivered(self._queue_directory, active, first_seen, format_timestamp(now))
+                queue_undelivered(self._queue_directory, active, first_seen, now)
 
         def busy_error(_: str) -> DeliveryFailed:
             enqueue(find_alerts({})[0], {})
@@ -367,14 +285,16 @@ class Notifier:
 
         lock_name = f"notify-{slug(self._cluster)}"
         with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, busy_error, lambda _: None):
-            sent = self._load_sent()
+            sent = self._state_file.read()
             queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
             reported, active, resolved_keys = queued.merge(
                 sent, *find_alerts(sent), notify_recovery="recovery" in self._notify.on
             )
             changes = select_changes(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
             notification = compose_notification(self._cluster, changes, reported, now) if changes else None
-            earlier = {new.key: queued.first_seen[new.key] for new in changes.new if new.key in queued.first_seen}
+            earlier = {
+                new.subject: queued.first_seen[new.subject] for new in changes.new if new.subject in queued.first_seen
+            }
             if notification is not None and not self._deliver(notification):
                 enqueue((*changes.new, *changes.reminders), {**earlier, **changes.resolved})
                 delete_undelivered(queued)
@@ -382,8 +302,7 @@ class Notifier:
                     "no service accepted the notification; the next run retries", "drkit notify --test"
                 )
             if changes or changes.resolved_silently:
-                updated = {key: asdict(alert) for key, alert in record_sent(earlier | sent, changes, now).items()}
-                state.write_durably(self._state_file, json.dumps(updated))
+                self._state_file.write(record_sent(earlier | sent, changes, now))
             delete_undelivered(queued)
         return notification
 
@@ -397,21 +316,8 @@ class Notifier:
 
     @property
     def _queue_directory(self) -> Path:
-        return self._state_file.with_suffix(".undelivered")
+        return self._state_file.path.with_suffix(".undelivered")
 
     @property
-    def _state_file(self) -> Path:
-        return state.state_dir() / "notify" / f"{slug(self._cluster)}.json"
-
-    def _load_sent(self) -> SentAlerts:
-        """Treat a missing or invalid file as empty: a duplicate notification is better than none."""
-        try:
-            if self._state_file.stat().st_size > _MAX_FILE_BYTES:
-                return {}
-            document = json.loads(self._state_file.read_text(encoding="utf-8"))
-        except (OSError, ValueError, RecursionError):
-            return {}
-        return {
-            key: SentAlert(fields.text(entry, "text"), fields.text(entry, "since"), fields.text(entry, "at"))
-            for key, entry in fields.mapping(document).items()
-        }
+    def _state_file(self) -> StateFile[SentAlerts]:
+        return StateFile(state.state_dir() / "notify" / f"{slug(self._cluster)}.json", SentAlerts, default={})

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from drkit.backup import recoverability
 from drkit.common import state
-from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.findings import Finding
@@ -254,10 +253,10 @@ def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler
         job.kind,
         failing=record.health is JobHealth.FAILING,
         exit_code=None if last is None else last.exit_code,
-        began=None if last is None else format_timestamp(last.started),
-        ended=None if last is None else format_timestamp(last.ended),
-        succeeded=None if record.last_success is None else format_timestamp(record.last_success),
-        due=format_timestamp(due),
+        started=None if last is None else last.started,
+        ended=None if last is None else last.ended,
+        succeeded=record.last_success,
+        due=due,
         every=recoverability.longest_interval(job.times.cron),
         summary="" if last is None else last.summary,
     )

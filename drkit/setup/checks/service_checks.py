@@ -95,7 +95,7 @@ def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
             f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
         )
     for entry, scenario in load_scenarios(available[name] for name in config.drills.allow):
-        if scenario.lab_only and not is_disposable(config.drills.provider):
+        if scenario.disposable_only and not is_disposable(config.drills.provider):
             raise ConfigurationError(
                 f"drills.allow: {entry.name} can only run on a disposable cluster", "remove it from the list"
             )

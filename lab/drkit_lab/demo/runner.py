@@ -7,7 +7,7 @@ import shutil
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
@@ -28,7 +28,7 @@ class Step:
 
     title: str
     result: str = UNFINISHED
-    ok: bool = False
+    ok: bool = field(default=False, kw_only=True)
     seconds: float = 0.0
 
 

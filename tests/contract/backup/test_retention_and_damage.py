@@ -14,8 +14,12 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
-from drkit.service.monitor.status_assessment import AT_RISK, StatusAssessment, assess_status
-from drkit.service.monitor.status_facts import gather_facts
+from drkit.service.monitor.cluster_status import (
+    AT_RISK,
+    ClusterStatus,
+)
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.read_status import gather_facts
 from drkit.vault.points import catalog
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
@@ -73,7 +77,7 @@ class Site:
         work.verify_checksums(points.find(point)) if point else work.check_all_vaults(points)
         return work.findings.problems
 
-    def status(self) -> StatusAssessment:
+    def status(self) -> ClusterStatus:
         """Return the status behind ``drkit status`` and ``drkit metrics``."""
         config, cluster = self.vaults.config, self.vaults.config.cluster.name
         recorded, listings = (
@@ -171,7 +175,7 @@ def test_missing_verification_record_is_reported(site: Site) -> None:
     cluster = site.vaults["cluster"]
     cluster.delete([archive.name for archive in cluster.archives() if "verified" in archive.name])
     assert any("verified" in problem for problem in site.verify())
-    assert any("missing or changed" in finding.text for finding in site.status().findings)
+    assert any("missing or changed" in finding.message for finding in site.status().findings)
 
 
 def test_partially_pruned_point_can_be_verified(site: Site) -> None:
@@ -191,11 +195,11 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
     points = site.back_up(4, Source("topology", vaults=("offsite",)), shorter)
     site.prune()
     before = site.status()
-    assert all(point.complete for point in before.facts.points)
-    assert not any("missing or changed" in finding.text for finding in before.findings)
+    assert all(point.complete for point in before.recovery_points)
+    assert not any("missing or changed" in finding.message for finding in before.findings)
     offsite = site.vaults["offsite"]
     offsite.delete([archive.name for archive in offsite.archives() if points[1] in archive.name])
-    [reported] = [finding for finding in site.status().findings if "missing or changed" in finding.text]
+    [reported] = [finding for finding in site.status().findings if "missing or changed" in finding.message]
     assert reported.severity == AT_RISK
 
 
@@ -208,7 +212,7 @@ def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> 
         parse_timestamp("2026-03-01T03:00:00Z"),
         deep=True,
     )
-    [reported] = [finding.text for finding in site.status().findings if "verification failed" in finding.text]
+    [reported] = [finding.message for finding in site.status().findings if "verification failed" in finding.message]
     assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
     update_known_problems(
         cluster,
@@ -216,4 +220,4 @@ def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> 
         parse_timestamp("2026-03-02T03:00:00Z"),
         deep=True,
     )
-    assert not any("verification failed" in finding.text for finding in site.status().findings)
+    assert not any("verification failed" in finding.message for finding in site.status().findings)

@@ -13,7 +13,7 @@ import pytest
 from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.monitor.status_facts import gather_facts
+from drkit.service.read_status import gather_facts
 from drkit.vault.points import catalog, retention
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier

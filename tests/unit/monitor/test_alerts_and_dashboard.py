@@ -18,10 +18,12 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
-from drkit.service.monitor.prometheus import FAMILIES, LABELS
+from drkit.service.monitor.gauges import build_samples
+from drkit.service.monitor.prometheus import LABELS
 from tests.support import ROOT
 from tests.support.prometheus import program
 from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages
+from tests.unit.monitor.test_metrics import sample_status
 from tests.unit.test_runbook_structure import parse
 
 MONITORING = ROOT / "monitoring"
@@ -32,6 +34,7 @@ RULE_TESTS = [test for file in RULE_TEST_FILES for test in yaml.safe_load(file.r
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text(encoding="utf-8"))
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 PAGES = pages(ALERTS)
+GAUGES = {sample.name: sample.labels for sample in build_samples(sample_status())}
 _METRIC = re.compile(r"\b(drkit_\w+)(?:\{([^}]*)\})?")
 _LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
 
@@ -103,11 +106,11 @@ def test_queries_use_existing_metrics_and_labels(origin: str, query: str) -> Non
     named = _METRIC.findall(query)
     assert named
     for name, matchers in named:
-        assert name in FAMILIES, origin
+        assert name in GAUGES, origin
         assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {
             "cluster",
             *LABELS,
-            *FAMILIES[name].labels,
+            *GAUGES[name],
         }, origin
 
 

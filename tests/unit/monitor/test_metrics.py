@@ -5,7 +5,6 @@ from __future__ import annotations
 import stat
 import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +16,16 @@ from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.common.clock import parse_timestamp
 from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.service.monitor import prometheus
-from drkit.service.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
-from drkit.service.monitor.status_assessment import StatusAssessment, assess_status
-from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.monitor.cluster_status import (
+    ClusterStatus,
+)
+from drkit.service.monitor.gauges import build_samples
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import DrillFacts, EscrowFacts, JobFacts, RestoreFacts, VaultFacts
 from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.site import Site
 from tests.support.builders import NOON, failed, point, source
@@ -31,11 +34,10 @@ from tests.support.http_sink import Sink, sink
 from tests.support.prometheus import program
 from tests.unit.monitor.test_status_assessment import EVIL, HOUR, make_facts
 
-BEGAN = "2026-03-01T12:00:00Z"
 Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
-def sample_status(**overrides: Any) -> StatusAssessment:
+def sample_status(**overrides: Any) -> ClusterStatus:
     """Return a status with data of every kind and a failed database in the newest point."""
     sizes: dict[str, Any] = {
         "size": 5000,
@@ -48,13 +50,23 @@ def sample_status(**overrides: Any) -> StatusAssessment:
         point(NOON - 7 * HOUR, [source(), source("database/other")], verified="restored"),
     )
     jobs = (
-        JobFacts("backup/databases", "backup", failing=True, exit_code=3, began=BEGAN, ended="2026-03-01T12:01:00Z"),
+        JobFacts(
+            "backup/databases",
+            "backup",
+            failing=True,
+            exit_code=3,
+            due=NOON + 6 * HOUR,
+            started=NOON,
+            ended=parse_timestamp("2026-03-01T12:01:00Z"),
+        ),
     )
-    restores = (RestoreFacts("spare", "r", "2026-03-01T02:00:00Z", "etcd", 96.2, 19800.0, finished=True),)
+    restores = (
+        RestoreFacts("spare", "r", parse_timestamp("2026-03-01T02:00:00Z"), "etcd", 96.2, 19800.0, finished=True),
+    )
     fields = {
         "jobs": jobs,
         "restores": restores,
-        "drills": (passed(),),
+        "drills": (DrillFacts.of(passed()),),
         "escrow": EscrowFacts(None),
         "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),
     }
@@ -107,17 +119,10 @@ def test_status_is_exported_as_metrics() -> None:
     assert {"drkit_drill_window_seconds", "drkit_drill_outage_seconds", "drkit_drill_lost_writes"} <= windows
 
 
-def test_every_family_is_emitted_and_has_help_text() -> None:
-    emitted = {sample.name for sample in build_samples(sample_status())} | {
-        sample.name
-        for sample in build_samples(
-            sample_status(jobs=(JobFacts("b", "backup", failing=False, due="2026-03-01T18:00:00Z"),))
-        )
-    }
-    assert emitted == FAMILIES.keys()
-    for family in FAMILIES.values():
-        assert family.help.endswith((".", "; always 1."))
-        assert not family.name.endswith("_total")
+def test_every_gauge_has_help_text() -> None:
+    for sample in build_samples(sample_status()):
+        assert sample.help.endswith(".")
+        assert not sample.name.endswith("_total")
 
 
 def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,11 +132,11 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
     file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
     setups: list[Site] = []
 
-    def fake_status(setup: Site) -> tuple[StatusAssessment, None]:
+    def fake_status(setup: Site, _: object) -> tuple[ClusterStatus, None]:
         setups.append(setup)
         return sample_status(), None
 
-    monkeypatch.setattr("drkit.cli.status.read_cluster_status", fake_status)
+    monkeypatch.setattr("drkit.service.read_status.read_status", fake_status)
     assert "drkit_status" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
     assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
 
@@ -148,19 +153,10 @@ def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
     assert metrics[metric_key("drkit_status", verdict="would be lost")] == 1.0
 
 
-def test_cardinality_is_bounded() -> None:
-    count = CARDINALITY_LIMITS["sources"] + 7
-    many = [source(f"database/{number:05}") for number in range(count)]
-    long = ["database/" + "x" * 500 + str(number) for number in range(2)]
-    metrics = parse_metrics(
-        prometheus.render_metrics(assess_status(make_facts(point(NOON, [*many, *(source(name) for name in long)]))))
-    )
-    exported = [key for key in metrics if key[0] == "drkit_source_copies"]
-    assert len(exported) == CARDINALITY_LIMITS["sources"]
-    assert (
-        metrics[metric_key("drkit_omitted_items", kind="sources")] == 7 + 2 + 1
-    )  # the configured one, which has no backup
-    parse_metrics(prometheus.render_metrics(assess_status(make_facts(point(NOON, [source(name) for name in long])))))
+def test_names_that_are_shortened_to_the_same_label_give_one_series() -> None:
+    sources = [source("database/" + "x" * 500 + str(number)) for number in range(2)]
+    text = prometheus.render_metrics(assess_status(make_facts(point(NOON, sources), names=())))
+    assert text.count("\ndrkit_source_copies{") == 1
 
 
 @given(st.text(min_size=1, max_size=30))
@@ -247,7 +243,7 @@ def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:
     with prometheus.serve_metrics(lambda: now, "127.0.0.1", 0) as port:
         address = f"http://127.0.0.1:{port}/metrics"
         first = urllib3.request("GET", address, retries=False)
-        now = replace(now, verdict="would be lost")
+        now = now.replace(verdict="would be lost")
         second = urllib3.request("GET", address, retries=False)
         open_metrics = urllib3.request(
             "GET", address, headers={"Accept": "application/openmetrics-text; version=1.0.0"}, retries=False

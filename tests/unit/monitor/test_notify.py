@@ -12,11 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common import redaction, state
-from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed
+from drkit.common.findings import Finding
 from drkit.service.monitor.alerts import (
-    Alert,
     NotificationKind,
     SentAlert,
     SentAlerts,
@@ -35,7 +34,7 @@ from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
 HOUR = timedelta(hours=1)
 DAY = 86400.0
 ALL: tuple[NotificationKind, ...] = ("failure", "recovery", "missed")
-BROKEN = Alert("job/backup", "failure", "the job backup failed", "drkit check")
+BROKEN = Finding(subject="job/backup", message="the job backup failed", hint="drkit check")
 SECRET = "hunter2hunter2"
 OUTCOMES = {JobChange.SUCCESS: JobOutcome.DONE, JobChange.RECOVERY: JobOutcome.DONE, JobChange.MISSED: None}
 
@@ -348,13 +347,13 @@ def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[
     last: dict[str, datetime] = {}
     for hours, active in history:
         now += hours * HOUR
-        found = [Alert(key, "failure", key, "hint") for key in active]
+        found = [Finding(subject=key, message=key, hint="hint") for key in active]
         changes = select_changes(sent_alerts, found, set(sent_alerts) - active, now, ALL, DAY)
         if changes:
             assert compose_notification("docfast", changes, sent_alerts, now).body
         for problem in (*changes.new, *changes.reminders):
-            assert problem.key not in last or now - last[problem.key] >= timedelta(days=1)
-            last[problem.key] = now
+            assert problem.subject not in last or now - last[problem.subject] >= timedelta(days=1)
+            last[problem.subject] = now
         for key in changes.resolved:
             del last[key]
         sent_alerts = record_sent(sent_alerts, changes, now)
@@ -362,7 +361,7 @@ def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[
 
 
 def test_clock_set_back_causes_a_reminder() -> None:
-    sent_alerts = {"job/backup": SentAlert("x", format_timestamp(NOON + 50 * HOUR), format_timestamp(NOON + 50 * HOUR))}
+    sent_alerts = {"job/backup": SentAlert("x", NOON + 50 * HOUR, NOON + 50 * HOUR)}
     changes = select_changes(sent_alerts, [BROKEN], (), NOON, ALL, DAY)
     assert changes.reminders == (BROKEN,)
     assert "unknown time" in compose_notification("docfast", changes, sent_alerts, NOON).body

@@ -14,22 +14,24 @@ from hypothesis import strategies as st
 from drkit.backup import recoverability
 from drkit.backup.recoverability import assess_recoverability
 from drkit.common import state
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import parse_timestamp
 from drkit.common.config.model import Config
+from drkit.common.findings import Severity
 from drkit.common.progress import TextLog
+from drkit.common.values import to_document
 from drkit.service.monitor import status_report
 from drkit.service.monitor.alerts import alerts_from_status
-from drkit.service.monitor.job_events import JobHealth, JobOutcome
-from drkit.service.monitor.status_assessment import (
+from drkit.service.monitor.cluster_status import (
     AT_RISK,
-    NOTE,
     SAFE,
     VAULTS_BUSY,
+    VERDICT_BY_SEVERITY,
     VERDICTS,
     WOULD_BE_LOST,
-    StatusAssessment,
-    assess_status,
+    ClusterStatus,
 )
+from drkit.service.monitor.job_events import JobHealth, JobOutcome
+from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts, VaultFacts
 from drkit.service.schedule import job_records
 from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
@@ -63,10 +65,10 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
     summaries = tuple(
         PointFacts(
             backup.id,
-            format_timestamp(backup.created),
+            backup.created,
             complete=backup.complete,
             level=backup.verified.level if backup.verified else "",
-            at=format_timestamp(backup.verified.at) if backup.verified else "",
+            at=backup.verified.at if backup.verified else None,
         )
         for backup in points
     )
@@ -74,9 +76,13 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
     return replace(StatusFacts(now, status, (vault,), summaries), **overrides)
 
 
-def finding_keys(result: StatusAssessment, *severities: str) -> list[str]:
-    """Return the keys of the findings that have one of these severities."""
-    return [finding.key for finding in result.findings if finding.severity in severities]
+def finding_keys(result: ClusterStatus, *severities: str) -> list[str]:
+    """Return the keys of the findings that have one of these severities, as status words them."""
+    return [
+        finding.subject
+        for finding in result.findings
+        if VERDICT_BY_SEVERITY.get(finding.severity, finding.severity) in severities
+    ]
 
 
 GOOD_POINT = point(NOON, verified="restored")
@@ -85,7 +91,7 @@ GOOD_POINT = point(NOON, verified="restored")
 def test_recent_verified_backup_is_safe() -> None:
     result = assess_status(make_facts(GOOD_POINT))
     assert (result.verdict, result.reasons, result.findings) == (SAFE, (), ())
-    assert result.as_json()["sources"][0]["age_limit"] == 7 * 3600
+    assert to_document(result)["sources"][0]["age_limit"] == 7 * 3600
 
 
 def test_failed_verification_is_a_risk() -> None:
@@ -134,7 +140,7 @@ def test_age_limit_allows_for_long_runs() -> None:
     second = source("database/other", started="2026-03-01T06:00:00Z", ended="2026-03-01T07:00:00Z")
     result = assess_status(make_facts(point(NOON - 7 * HOUR, [first, second], verified="restored")))
     assert result.verdict == SAFE
-    assert result.limits["database/billing"] == (6 + 4) * 3600
+    assert result.sources[0].age_limit == (6 + 4) * 3600
 
 
 def test_failed_source_is_a_risk_even_with_a_recent_backup() -> None:
@@ -164,7 +170,7 @@ def test_dropped_database_is_not_a_risk() -> None:
     before = point(NOON - 30 * HOUR, [source(), source("database/ns/c/old", kind="database")], verified="restored")
     result = assess_status(make_facts(GOOD_POINT, before))
     assert result.verdict == SAFE
-    assert finding_keys(result, NOTE) == ["source/database/ns/c/old"]
+    assert finding_keys(result, Severity.NOTE) == ["source/database/ns/c/old"]
     unreachable = point(NOON, [source(), failed("database/ns/c")], verified="restored")
     assert "source/database/ns/c/old" in finding_keys(assess_status(make_facts(unreachable, before)), AT_RISK)
 
@@ -172,14 +178,18 @@ def test_dropped_database_is_not_a_risk() -> None:
 def test_job_and_escrow_problems_are_risks_and_unfinished_restores_notes() -> None:
     jobs = (
         JobFacts("backup/databases", "backup", failing=True, summary="exit 10"),
-        JobFacts("prune", "prune", failing=False, due="2026-03-01T11:00:00Z"),
-        JobFacts("verify-deep", "verify-deep", failing=False, due="2026-03-01T12:45:00Z"),
+        JobFacts("prune", "prune", failing=False, due=parse_timestamp("2026-03-01T11:00:00Z")),
+        JobFacts("verify-deep", "verify-deep", failing=False, due=parse_timestamp("2026-03-01T12:45:00Z")),
     )
-    interrupted = RestoreFacts("spare", "r1", "2026-03-01T00:00:00Z", "etcd", 12.0, None, finished=False)
+    interrupted = RestoreFacts(
+        "spare", "r1", parse_timestamp("2026-03-01T00:00:00Z"), "etcd", 12.0, None, finished=False
+    )
     result = assess_status(make_facts(GOOD_POINT, jobs=jobs, escrow=EscrowFacts(None), restores=(interrupted,)))
     assert finding_keys(result, AT_RISK) == ["job/backup/databases", "job/prune/missed", "escrow"]
-    assert finding_keys(result, NOTE) == ["restore/spare"]
-    old = assess_status(make_facts(GOOD_POINT, escrow=EscrowFacts("2026-01-01T00:00:00Z", ("signing.key",))))
+    assert finding_keys(result, Severity.NOTE) == ["restore/spare"]
+    old = assess_status(
+        make_facts(GOOD_POINT, escrow=EscrowFacts(parse_timestamp("2026-01-01T00:00:00Z"), ("signing.key",)))
+    )
     assert finding_keys(old, AT_RISK) == ["escrow"]
 
 
@@ -194,7 +204,7 @@ def test_volume_without_a_backup_is_a_risk() -> None:
     reachable=st.booleans(),
     ages=st.lists(st.integers(0, 400), max_size=4),
     verified=st.booleans(),
-    escrow=st.sampled_from([None, EscrowFacts(None), EscrowFacts("2026-02-01T00:00:00Z")]),
+    escrow=st.sampled_from([None, EscrowFacts(None), EscrowFacts(parse_timestamp("2026-02-01T00:00:00Z"))]),
 )
 def test_verdict_is_the_worst_finding_and_has_a_reason(
     reachable: bool, ages: list[int], verified: bool, escrow: EscrowFacts | None
@@ -202,7 +212,7 @@ def test_verdict_is_the_worst_finding_and_has_a_reason(
     points = [point(NOON - age * HOUR, verified="restored" if verified else None) for age in sorted(ages)]
     vaults = (VaultFacts("databases", reachable=reachable, error="" if reachable else "down"),)
     result = assess_status(make_facts(*points, vaults=vaults, escrow=escrow))
-    severities = [finding.severity for finding in result.findings if finding.severity != NOTE]
+    severities = [VERDICT_BY_SEVERITY[finding.severity] for finding in result.findings if finding.is_failure]
     assert result.verdict == max(severities, key=VERDICTS.index, default=SAFE)
     assert bool(result.reasons) == (result.verdict != SAFE)
     assert (result.verdict == SAFE) <= (reachable and verified)
@@ -284,7 +294,7 @@ def test_empty_vault_is_reported() -> None:
         )
         == []
     )
-    idle = JobFacts("backup/databases", "backup", failing=False, succeeded="2026-03-01T11:00:00Z")
+    idle = JobFacts("backup/databases", "backup", failing=False, succeeded=parse_timestamp("2026-03-01T11:00:00Z"))
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full), jobs=(idle,))), AT_RISK) == [], (
         "its job finds none to back up"
     )
@@ -317,7 +327,10 @@ def test_locked_vault_does_not_make_its_backups_look_stale() -> None:
     result = assess_status(
         make_facts(recent, old, vaults=(busy, VaultFacts("cluster", reachable=True, every=86400, points=2)))
     )
-    assert (set(result.unknown), finding_keys(result, AT_RISK)) == ({"database/billing"}, [VAULTS_BUSY])
+    assert ({item.source for item in result.sources if item.unknown}, finding_keys(result, AT_RISK)) == (
+        {"database/billing"},
+        [VAULTS_BUSY],
+    )
     assert not any("TOO OLD" in line for line in status_report.render_status_text(result))
 
 
@@ -336,14 +349,14 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
         10,
         "the box is away",
     )
-    assert (found.due, found.every, found.succeeded) == ("2026-03-01T18:00:00Z", 6 * 3600, None)
+    assert (found.due, found.every, found.succeeded) == (parse_timestamp("2026-03-01T18:00:00Z"), 6 * 3600, None)
     late = NOON + 8 * HOUR
     assert finding_keys(
         assess_status(make_facts(GOOD_POINT, now=late, jobs=job_records.read_job_facts(configuration, file, late))),
         AT_RISK,
     ) == ["job/backup/databases"]
     with state.exclusive_lock(lock_name("docfast"), "drkit schedule run", 0, RuntimeError, lambda _: None):
-        assert job_records.read_job_facts(configuration, file, late)[0].due == "2026-03-01T20:00:00Z"
+        assert job_records.read_job_facts(configuration, file, late)[0].due == parse_timestamp("2026-03-01T20:00:00Z")
 
 
 def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_path: Path) -> None:
@@ -359,7 +372,9 @@ def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_pa
 
 
 def test_activity_shows_the_wal_lag_and_an_unknown_rto() -> None:
-    failed_restore = RestoreFacts("spare", "r1", "2026-03-01T00:00:00Z", "etcd", 12.0, None, finished=False)
+    failed_restore = RestoreFacts(
+        "spare", "r1", parse_timestamp("2026-03-01T00:00:00Z"), "etcd", 12.0, None, finished=False
+    )
     streams = (ContinuousStatus(source="database/a", lag_seconds=31), ContinuousStatus(source="database/b"))
     facts = make_facts(GOOD_POINT, restores=(failed_restore,), continuous=streams)
     activity = dict(status_report.summarize_activity(assess_status(facts)))

@@ -8,9 +8,15 @@ from typing import Any
 import pytest
 
 from drkit.common import state
+from drkit.common.clock import parse_timestamp
 from drkit.common.config.model import Config
-from drkit.service.monitor.status_assessment import AT_RISK, NOTE, assess_status
-from drkit.service.monitor.status_facts import EscrowFacts, find_onsite_vaults, is_on_network
+from drkit.common.findings import Severity
+from drkit.service.monitor.cluster_status import (
+    AT_RISK,
+)
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import EscrowFacts
+from drkit.service.monitor.storage_location import find_onsite_vaults, is_on_network
 from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
 from tests.support.builders import source
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, finding_keys, make_facts
@@ -54,9 +60,11 @@ def test_next_backup_must_be_scheduled() -> None:
 
 @pytest.mark.parametrize("flaw", [{"missing": ("k3s-token",)}, {"local_file": "/root/b.age"}, {"error": "bad key"}])
 def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
-    assert risks(escrow=EscrowFacts("2026-03-01T00:00:00Z", **flaw)) == ["escrow"]
+    assert risks(escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), **flaw)) == ["escrow"]
 
 
 def test_older_configuration_in_the_escrow_is_only_a_note() -> None:
-    result = assess_status(make_facts(GOOD_POINT, escrow=EscrowFacts("2026-03-01T00:00:00Z", has_old_config=True)))
-    assert (finding_keys(result, AT_RISK), finding_keys(result, NOTE)) == ([], ["escrow"])
+    result = assess_status(
+        make_facts(GOOD_POINT, escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), has_old_config=True))
+    )
+    assert (finding_keys(result, AT_RISK), finding_keys(result, Severity.NOTE)) == ([], ["escrow"])

@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cli.restore_output import format_plan
-from drkit.common.html import GAP_WIDTH, TimeAxis
+from drkit.common.time_axis import GAP_WIDTH, TimeAxis
 from drkit.common.values import to_document
 from drkit.restore import report_output, restore_report
 from drkit.restore.restore_report import AttemptReport, PlanPreview, RestoreReport
-from drkit.service.monitor.status_facts import read_latest_restores
+from drkit.service.read_status import read_latest_restores
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, RunStatus, StatusEntry
 from drkit.steps.step import RestorePlan, Step, StepCategory

@@ -130,7 +130,7 @@ def test_percentile_uses_nearest_rank(share: float, expected: float) -> None:
 
 def test_stand_ins_are_noted() -> None:
     drill = page_drill()
-    drill.caveats = ("the CNPG stand-in",)
+    drill.caveats = ("the CNPG stand-in: these windows neither prove nor refute",)
     assert has_note(judge_record(drill.entries()), "the CNPG stand-in: these windows neither prove nor refute")
     assert not has_note(judge_record(page_drill().entries()), "prove")
 

@@ -1,0 +1,56 @@
+"""The result of ``drkit status``, from which the text, the page, the metrics and the notifications are made."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from drkit.backup.recoverability import Recoverability, SourceStatus
+from drkit.common.findings import Finding, Severity
+from drkit.common.values import Timestamp, Value
+from drkit.service.monitor.status_facts import DrillFacts, EscrowFacts, JobFacts, PointFacts, RestoreFacts, VaultFacts
+from drkit.steps.continuous_archive import ContinuousStatus
+
+SAFE, AT_RISK, WOULD_BE_LOST = VERDICTS = "safe", "at risk", "would be lost"
+VERDICT_BY_SEVERITY = {Severity.ERROR: AT_RISK, Severity.CRITICAL: WOULD_BE_LOST}
+OVERDUE = "overdue"
+"""The code of a finding about a missed run."""
+VAULTS_BUSY = "vaults-in-use"
+"""The subject of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
+
+
+class AssessedSource(SourceStatus):
+    """A source, and the maximum age of its backup in seconds."""
+
+    age_limit: int
+    unknown: bool
+    """Whether it looks overdue, but may have a newer backup in an unreachable vault."""
+
+
+class LastVerification(Value):
+    """The newest point verified at a given level, and the time of the last such verification."""
+
+    point: str
+    created: Timestamp
+    at: Timestamp
+
+
+class ClusterStatus(Recoverability):
+    """The verdict on whether a cluster could be restored, with its reasons and the facts behind them."""
+
+    verdict: str
+    reasons: tuple[str, ...]
+    """The messages of the findings that affect the verdict."""
+    at: Timestamp
+    findings: tuple[Finding, ...]
+    """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
+    sources: tuple[AssessedSource, ...]
+    recovery_points: tuple[PointFacts, ...] = Field(exclude=True)
+    vaults: tuple[VaultFacts, ...]
+    verified: LastVerification | None
+    verified_by_a_restore: LastVerification | None
+    verification_age_limit: float
+    drills: tuple[DrillFacts, ...]
+    restores: tuple[RestoreFacts, ...]
+    continuous: tuple[ContinuousStatus, ...]
+    jobs: tuple[JobFacts, ...]
+    escrow: EscrowFacts | None

@@ -1,0 +1,226 @@
+"""``drkit status``: gather the facts from the vaults and from local records, without changing anything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+
+from drkit.backup import read_log, recoverability
+from drkit.backup.escrow import export_bundle
+from drkit.backup.escrow.bundle import CONFIG
+from drkit.backup.escrow.collect_keys import collect_local_key_material
+from drkit.backup.known_problems import known_problems
+from drkit.backup.recoverability import Recoverability, assess_recoverability
+from drkit.backup.shrinkage import unaccepted_losses
+from drkit.common import state
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import read_config_text
+from drkit.common.config.model import Config
+from drkit.common.config.sections import WAL
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
+from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
+from drkit.drill import history
+from drkit.providers.hetzner import storage_box
+from drkit.restore.restore_report import RestoreReport
+from drkit.service.monitor.cluster_status import ClusterStatus
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import (
+    DrillFacts,
+    EscrowFacts,
+    PointFacts,
+    RestoreFacts,
+    StatusFacts,
+    VaultFacts,
+)
+from drkit.service.monitor.storage_location import find_onsite_vaults, is_on_same_disk_as_keys
+from drkit.service.schedule import job_records
+from drkit.sources.kinds import read_continuous_status
+from drkit.vault.points import archive_names
+from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, list_vaults, open_descriptor
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
+from drkit.vault.points.missing_archives import (
+    ArchiveCheck,
+    RecordedArchives,
+    explain_missing_archives,
+    find_missing_archives,
+    read_all_recorded_archives,
+)
+from drkit.vault.points.signing import Verifier
+from drkit.vault.site import Site
+from drkit.vault.vault import Vault
+
+_NO_REPOSITORY = "there is no repository yet"
+
+
+def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitError | None]:
+    """Return the cluster's status, and the error if no vault could be read."""
+    config = site.config
+    # Read the records first: a backup sealed after the vaults were listed would look missing.
+    recorded = read_all_recorded_archives(site.vaults, config.cluster.name)
+    listings = list_vaults(archive_names.slug(config.cluster.name), site.vaults)
+    now = SystemClock().now()
+    facts = replace(
+        gather_facts(config, site.vaults, site.verifier, recorded, listings, now),
+        jobs=job_records.read_job_facts(config, site.file, now),
+        scheduler=job_records.read_scheduler_facts(config),
+        escrow=read_escrow_facts(config, read_config_text(site.file)),
+        continuous=read_continuous_status(site, reporter),
+    )
+    return assess_status(facts), listings.fatal_error
+
+
+def gather_facts(
+    config: Config,
+    vaults: Mapping[str, Vault],
+    verifier: Verifier,
+    recorded: Mapping[str, RecordedArchives],
+    responses: VaultListings,
+    now: datetime,
+) -> StatusFacts:
+    """Return the current status facts. An unreachable vault is recorded as a fact instead of raising.
+
+    Args:
+        recorded: the archives that this machine had recorded before the vaults were listed.
+        responses: the listings and errors of the vaults.
+    """
+    cluster = archive_names.slug(config.cluster.name)
+    catalog = explain_missing_archives(build_catalog(cluster, responses.listings, verifier), config.retention, recorded)
+    missing = find_missing_archives(cluster, responses.listings, recorded, config.retention, verifier)
+    catalog = replace(catalog, problems=(*responses.unreachable, *_missing_archive_errors(missing), *catalog.problems))
+    catalog, newest = _read_newest_descriptor(catalog, vaults, verifier)
+    status = assess_recoverability(config, catalog, now, newest)
+    return StatusFacts(
+        now=now,
+        status=status,
+        onsite_vaults=find_onsite_vaults(config, _newest_copies(catalog, status)),
+        unused_vaults=config.unused_vaults,
+        vaults=tuple(_with_storage_box(_vault_facts(name, config, responses, catalog, now), config) for name in vaults),
+        points=tuple(
+            PointFacts(
+                point.id,
+                point.created,
+                complete=point.complete or point.partly_pruned,
+                level=point.verified.level if point.verified else "",
+                at=point.verified.at if point.verified else None,
+            )
+            for point in catalog.points
+        ),
+        drills=tuple(map(DrillFacts.of, history.newest_verdicts(config.cluster.name).values())),
+        restores=read_latest_restores(state.state_dir() / "reports", config.cluster.name),
+        shrinkage=tuple(unaccepted_losses(catalog.points)),
+        deep_verify_interval=recoverability.longest_interval(config.schedule.verify_deep.cron)
+        if config.schedule.verify_deep
+        else None,
+        verification_failures={
+            key: failure.message for key, failure in known_problems(config.cluster.name).read().items()
+        },
+    )
+
+
+def _newest_copies(catalog: Catalog, status: Recoverability) -> list[SourceEntry]:
+    newest = {(source.point, source.source) for source in status.sources if not source.removed}
+    return [copy for point in catalog.points for copy in point.summary.sources if (point.id, copy.name) in newest]
+
+
+def _missing_archive_errors(results: Mapping[str, ArchiveCheck]) -> Iterator[DrkitError]:
+    """Yield one error per vault, without archive names so that the alert is stable. ``drkit verify`` lists them."""
+    for vault, result in results.items():
+        if result.missing:
+            yield VerificationFailed(
+                f"vault {vault}: sealed archives are missing or changed, and were not pruned by retention"
+            )
+
+
+def _read_newest_descriptor(
+    catalog: Catalog, vaults: Mapping[str, Vault], verifier: Verifier
+) -> tuple[Catalog, Descriptor | None]:
+    point = catalog.newest_cluster_point
+    try:
+        newest = None if point is None else open_descriptor(point, vaults, verifier)
+    except DrkitError as error:
+        return replace(catalog, problems=(*catalog.problems, error)), None
+    return catalog, newest
+
+
+def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: Catalog, now: datetime) -> VaultFacts:
+    configured = config.vaults.get(name)
+    schedule = configured.schedule or "" if configured else ""
+    failed = responses.failed.get(name)
+    missing = isinstance(failed, NoRepository)
+    reads = read_log.last_reads(catalog.points, name, read_log.load_read_log(config.cluster.name), now)
+    return VaultFacts(
+        name=name,
+        reachable=failed is None or missing,
+        error=_NO_REPOSITORY if missing else failed.message if failed else "",
+        schedule=schedule,
+        every=recoverability.longest_interval(schedule) if schedule else None,
+        points=sum(name in point.vaults for point in catalog.points),
+        unsealed=len(catalog.unsealed.get(name, ())),
+        shrunk_sources=len({loss.source for _, loss in unaccepted_losses(catalog.points) if loss.vault == name}),
+        busy=isinstance(failed, VaultLocked),
+        has_pod_repositories=any(parent == name and share != WAL for share, parent in config.derived_vaults.items()),
+        coverage=read_log.measure_coverage(reads, now, configured.read_every)
+        if configured and failed is None
+        else None,
+    )
+
+
+def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
+    if vault.name not in storage_box.vault_names(config):
+        return vault
+    try:
+        result = storage_box.storage_box_for_vault(config, vault.name)
+    except DrkitError as error:
+        return replace(vault, storage_box_error=error.message)
+    return replace(vault, storage_box=result[1] if result else None)
+
+
+def read_latest_restores(reports: Path, cluster: str) -> tuple[RestoreFacts, ...]:
+    """Return a cluster's newest restore to each target from the report directory, newest first."""
+    newest: list[RestoreFacts | None] = []
+    for directory in sorted(reports.glob("*/")):
+        parsed = (_read_restore_report(path, cluster) for path in sorted(directory.glob("*.json"), reverse=True))
+        newest.append(next((restore for restore in parsed if restore is not None), None))
+    return tuple(sorted((restore for restore in newest if restore), key=lambda restore: restore.started, reverse=True))
+
+
+def _read_restore_report(path: Path, cluster: str) -> RestoreFacts | None:
+    report = StateFile[RestoreReport | None](path, RestoreReport, default=None).read()
+    if report is None or report.cluster != cluster:
+        return None
+    return RestoreFacts(
+        report.target,
+        report.restore,
+        report.started,
+        report.mode,
+        report.rto_seconds,
+        max((source.age for source in report.sources), default=None),
+        finished=report.verified,
+        unrestored=len(report.partial) if report.finished else 0,
+        unverified=len(report.unverified) if report.finished else 0,
+    )
+
+
+def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
+    """Return the state of the last escrow bundle from the local record, without contacting a vault.
+
+    ``drkit check`` also compares the Borg keys.
+
+    Returns:
+        None inside a pod, which exports no bundle.
+    """
+    if config.cluster.kubeconfig == "in-cluster":
+        return None
+    last = export_bundle.last_export(config.cluster.name).read()
+    if last is None:
+        return EscrowFacts(None, has_recipients=bool(config.escrow.recipients))
+    try:
+        newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
+    except ConfigurationError as error:
+        return EscrowFacts(last.created, error=error.message)
+    local_file = last.file if is_on_same_disk_as_keys(config, Path(last.file)) else ""
+    keys = tuple(name for name in newer if name != CONFIG)
+    return EscrowFacts(last.created, keys, last.missing, local_file, has_old_config=CONFIG in newer)
