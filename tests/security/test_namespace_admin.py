@@ -108,22 +108,22 @@ def test_database_job_key_signs_databases_only(site: Site, small_database: str) 
 
     verifier = signing.load_verifier(load_config(site.config))
     stolen = signing.load_or_create_signer(load_config(site.path / "job.yaml"), may_create=False)
+    genuine = find_kind("database").traits
     for name, kind, traits in (
-        ("manifests", "manifests", "database"),
-        ("manifests", "database", "database"),
-        ("database/shop", "manifests", "database"),
-        ("database/shop", "database", "manifests"),
+        ("manifests", "manifests", genuine),
+        ("manifests", "database", genuine),
+        ("database/shop", "manifests", genuine),
+        ("database/shop", "database", genuine.replace(group="cluster")),
+        ("database/shop", "database", genuine.replace(removable=False)),
+        ("database/shop", "database", genuine.replace(usable_if_partial=True)),
+        ("database/shop", "database", genuine.replace(listed_with=("topology",))),
     ):
         forged = descriptor.Descriptor(
             id=point,
             cluster="shop",
             created=NOON,
             finished=NOON,
-            sources=(
-                descriptor.SourceEntry(
-                    name=name, kind=kind, vault="databases", status="ok", traits=find_kind(traits).traits
-                ),
-            ),
+            sources=(descriptor.SourceEntry(name=name, kind=kind, vault="databases", status="ok", traits=traits),),
             versions={},
         )
         text = descriptor.encode_descriptor(forged, stolen)

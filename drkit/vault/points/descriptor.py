@@ -247,14 +247,22 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
 
 
 def _database_kinds(document: Any) -> set[str] | None:
-    """Return the kinds of a document's sources, or None unless all are in the group ``databases``."""
-    with suppress(KeyError, TypeError, AttributeError):  # its signature is not checked yet
-        sources = document["sources"]
-        if all(
-            item["traits"]["group"] == DATABASES and item["name"].partition("/")[0] == item["kind"] for item in sources
-        ):
-            return {item["kind"] for item in sources}
+    """Return the kinds of a document's sources, or None if a delegated key may not sign one of them."""
+    with suppress(KeyError, TypeError, AttributeError, ValueError):  # its signature is not checked yet
+        if all(map(_is_database, document["sources"])):
+            return {item["kind"] for item in document["sources"]}
     return None
+
+
+def _is_database(entry: Any) -> bool:
+    """With other traits, a planted source could stay in every restore after the attacker has lost access."""
+    traits = SourceTraits.model_validate(entry["traits"])
+    return (
+        entry["name"].partition("/")[0] == entry["kind"]
+        and traits.group == DATABASES
+        and traits.removable
+        and not (traits.usable_if_partial or traits.listed_with)
+    )
 
 
 def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
