@@ -15,7 +15,7 @@ from drkit.common.streams import FilteredStream
 from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
-from drkit.sources.commands.presets import find_preset
+from drkit.sources.commands.presets import PRESETS
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.steps.source import SourceStream
 
@@ -28,9 +28,6 @@ class CommandSource:
     api: KubeClient
     kind: str = "command"
 
-    def __post_init__(self) -> None:
-        find_preset(self.entry.preset)  # a mistake in drkit.yaml stops the backup before it starts
-
     @property
     def name(self) -> str:
         return self.entry.source
@@ -41,7 +38,7 @@ class CommandSource:
 
     @property
     def file_name(self) -> str:
-        return find_preset(self.entry.preset).file_name
+        return PRESETS.get(self.entry.preset, PRESETS[None]).file_name  # opening reports an unknown preset
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:

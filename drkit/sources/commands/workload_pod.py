@@ -15,7 +15,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
-from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.sources.commands import dump_readers
 from drkit.sources.commands.command_output import public_command_output
@@ -57,7 +57,10 @@ def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPo
         containers = [container for container in containers if container["name"] == entry.container]
     if not containers:
         raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}")
-    preset = find_preset(entry.preset)
+    try:
+        preset = find_preset(entry.preset)
+    except ConfigurationError as error:  # one mistyped entry must not cost the other sources their backup
+        raise SourceFailed(error.message, error.hint) from error
     servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
     return WorkloadPod(api, entry, pod, (servers or containers)[0])
 

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
-from drkit.common.errors import ConfigurationError, RestoreFailed, SourceFailed, VerificationFailed
+from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.sources.commands.command_source import check_command
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.commands.workload_pod import find_workload_pod
@@ -170,7 +170,7 @@ def test_backup_warns_if_the_pod_could_not_receive_the_dump(pod: CommandPod, tmp
     assert "no room" in pod.back_up(commands=commands).details["warnings"][0]
 
 
-def test_unknown_preset_is_a_configuration_error(tmp_path: Path) -> None:
-    with command_pod(tmp_path) as pod, pytest.raises(ConfigurationError, match="no preset maria") as refusal:
+def test_unknown_preset_fails_only_its_source(tmp_path: Path) -> None:
+    with command_pod(tmp_path) as pod, pytest.raises(SourceFailed, match="no preset maria") as refusal:
         pod.back_up(preset="maria")
     assert "mariadb" in refusal.value.hint
