@@ -29,7 +29,7 @@ from drkit.common.state import remove_orphans
 from drkit.steps.source import Source
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry, UncoveredVolume
-from drkit.vault.points.missing_archives import record_sealed_point, records_for_descriptor
+from drkit.vault.points.missing_archives import describe_unreadable_records, record_sealed_point, records_for_descriptor
 from drkit.vault.points.signing import Signer
 from drkit.vault.site import Site
 from drkit.vault.vault import VaultListing
@@ -83,7 +83,7 @@ def create_point(
         site.lock_vaults(vaults, "drkit backup", reporter),
         closing(_NewPoint(site, sources, clock, reporter)) as point,
     ):
-        for warning in warnings:
+        for warning in (*warnings, *describe_unreadable_records(vaults.values(), site.slug)):
             point.warn(warning)
         ready, failed = prepare_all_vaults(config, vaults, site.vaults, clock, reporter)
         if config.staging is not None and config.staging.exists():

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from drkit.backup.prepare_vaults import last_sealed_time
-from drkit.common.errors import NoRepository, VerificationFailed
+from drkit.common.errors import NoRepository, PreflightFailed, VerificationFailed
 from drkit.common.progress import Reporter
 from drkit.common.text_format import first_lines
 from drkit.vault.local_state import missing_repository_error
@@ -18,6 +18,7 @@ from drkit.vault.points.missing_archives import (
     ArchiveCheck,
     MissingArchive,
     RecordedArchives,
+    describe_unreadable_records,
     find_missing_archives,
     merge_reported_archives,
     read_all_recorded_archives,
@@ -60,8 +61,11 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
     """Read all vaults, and write to none.
 
     Raises:
+        PreflightFailed: this machine's record of a vault cannot be read.
         DrkitError: a descriptor is untrusted, or a vault is unreachable. It may hold the only complete copy of a point.
     """
+    if messages := describe_unreadable_records(site.vaults.values(), site.slug):
+        raise PreflightFailed("\n".join(messages), "if drkit points lists all that you expect, delete the file")
     listings = _list_all_vaults(site)
     catalog = build_catalog(site.slug, listings, site.verifier)
     for problem in catalog.problems:

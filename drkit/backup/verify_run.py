@@ -18,6 +18,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.sources.kinds import continuous_archives, expected_sources_if_any
 from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.missing_archives import describe_unreadable_records
 from drkit.vault.points.point import Point
 from drkit.vault.points.selection import RecoverySet, select_newest, select_point
 from drkit.vault.site import Site
@@ -86,6 +87,8 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         DrkitError: the only vault is unreachable, or this machine cannot test a source.
     """
     clock, deep, from_vault = SystemClock(), request.deep, request.from_vault
+    for warning in describe_unreadable_records(site.vaults.values(), site.slug):
+        reporter.warn(warning)
     run = VerifyRun(site, clock, reporter, from_vault=from_vault)
     catalog = site.read_catalog(from_vault=from_vault)
     point = _find_point(catalog, request)

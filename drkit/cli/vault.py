@@ -26,7 +26,7 @@ from drkit.common.text_format import printable
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune_vaults)
-    app.command("accept-loss", epilog=exit_codes_help(3, 10, 11, 12, 13, 15))(accept_loss)
+    app.command("accept-loss", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16))(accept_loss)
     epilog = exit_codes_help(11)
     group = typer.Typer(
         help="Forget a vault that was deleted or recreated.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True

@@ -36,6 +36,14 @@ class StateFile(Generic[T]):
             return self.default
         return value
 
+    def is_unreadable(self) -> bool:
+        """Return whether ``read`` gives the default although the file exists."""
+        try:
+            from_document(self.declared, json.loads(self.path.read_bytes()))
+        except (OSError, ValueError) as error:
+            return not isinstance(error, FileNotFoundError)
+        return False
+
     def write(self, value: T) -> None:
         """Replace the value atomically, and sync it to disk."""
         write_durably(self.path, json.dumps(to_document(value, self.declared)))

@@ -117,6 +117,15 @@ def recorded_archives(vault: Vault, cluster: str) -> StateFile[RecordedArchives]
     return StateFile(record_path(vault, cluster, "archives"), RecordedArchives, default=RecordedArchives())
 
 
+def describe_unreadable_records(vaults: Iterable[Vault], cluster: str) -> list[str]:
+    """Return a message for each record that is damaged or has another format, and therefore reads as empty."""
+    return [
+        f"vault {vault.name}: deleted archives may go unnoticed, because {record.path} cannot be read"
+        for vault in vaults
+        if (record := recorded_archives(vault, cluster)).is_unreadable()
+    ]
+
+
 def read_all_recorded_archives(vaults: Mapping[str, Vault], cluster: str) -> dict[str, RecordedArchives]:
     """Return the record of each vault. Here ``cluster`` is the configured name, not the slug."""
     return {name: recorded_archives(vault, archive_names.slug(cluster)).read() for name, vault in vaults.items()}

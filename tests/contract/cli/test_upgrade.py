@@ -36,3 +36,14 @@ def test_earlier_vault_is_restored_and_takes_new_backups(
         assert connection.execute("select count(*), sum(total) from spent").fetchone() == (500, 2001000)
     site.run("backup")
     assert "2 of 2 archives" in site.run("verify").out
+
+
+def test_record_of_another_format_stops_pruning_but_not_backups(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.run("backup")
+    [record] = site.path.glob("state/drkit/vaults/*.archives.json")
+    record.write_text('{"archives": "{}"}')
+
+    assert record.name in site.run("prune", expect=16).err
+    assert record.name in site.run("verify").err
+    assert record.name in site.run("backup").err
