@@ -9,7 +9,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
-from drkit.backup import read_log as verify_results
+from drkit.backup import read_log
 from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -185,7 +185,7 @@ class VerifyRun:
             try:
                 decode_descriptor(read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256)
             except (VerificationFailed, NoSuchPoint, WrongKey) as error:
-                verify_results.update_read_log(self._config.cluster.name, point, vault, verify_results.DAMAGED)
+                read_log.update_read_log(self._config.cluster.name, point, vault, read_log.DAMAGED)
                 yield f"its descriptor in vault {vault}: {error.message}"
             else:
                 self._intact[FileLocation(vault, name)] = True
@@ -214,27 +214,23 @@ class VerifyRun:
         except DrkitError as error:
             self.access_errors.append(error)
 
-    def read_due(self, catalog: Catalog) -> dict[str, verify_results.ReadCoverage]:
+    def read_due(self, catalog: Catalog) -> dict[str, read_log.ReadCoverage]:
         """Read the archives that are due, and return the coverage of each reachable vault."""
         cluster, now = self._config.cluster.name, self._clock.now()
         unreachable = {vault for point in catalog.points for vault in point.unreachable_vaults}
         if not catalog.problems:
-            verify_results.prune_read_log(cluster, catalog.points)
+            read_log.prune_read_log(cluster, catalog.points)
         covered = {}
         for vault in (name for name in self._selected_vaults if name not in unreachable):
             period = self._config.vaults[vault].read_every
-            reads = verify_results.last_reads(catalog.points, vault, verify_results.load_read_log(cluster), now)
+            reads = read_log.last_reads(catalog.points, vault, read_log.load_read_log(cluster), now)
             errors_before = len(self.access_errors)
-            for point in verify_results.choose_points_to_read(
-                reads, now, period - verify_results.lead_time(self._config.schedule)
-            ):
+            for point in read_log.choose_points_to_read(reads, now, period - read_log.lead_time(self._config.schedule)):
                 self._read_point_in_vault(point, vault)
                 if len(self.access_errors) > errors_before:
                     break
-            reads = verify_results.last_reads(
-                catalog.points, vault, verify_results.load_read_log(cluster), self._clock.now()
-            )
-            covered[vault] = verify_results.measure_coverage(reads, now, period)
+            reads = read_log.last_reads(catalog.points, vault, read_log.load_read_log(cluster), self._clock.now())
+            covered[vault] = read_log.measure_coverage(reads, now, period)
         return covered
 
     def _read_point_in_vault(self, point: Point, vault: str) -> None:
@@ -252,7 +248,7 @@ class VerifyRun:
     def _log_if_intact(self, point: Point, vault: str) -> bool:
         intact = all(self._intact.get(copy.location) for copy in point.copies_in(vault))
         if intact:
-            verify_results.update_read_log(self._config.cluster.name, point, vault, self._clock.now())
+            read_log.update_read_log(self._config.cluster.name, point, vault, self._clock.now())
         return intact
 
     def _report_unconfigured_vaults(self, sources: Iterable[SourceEntry]) -> bool:
@@ -305,9 +301,7 @@ class VerifyRun:
             if error.unreadable:
                 self._intact[source.location] = False
                 if isinstance(error, VerificationFailed | NoSuchPoint):
-                    verify_results.update_read_log(
-                        self._config.cluster.name, point, source.vault, verify_results.DAMAGED
-                    )
+                    read_log.update_read_log(self._config.cluster.name, point, source.vault, read_log.DAMAGED)
             with self._collect_or_skip(label) if error.unreadable else self.findings.collect(label):
                 raise
         else:
