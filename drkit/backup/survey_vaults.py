@@ -69,8 +69,7 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
     listings = _list_all_vaults(site)
     catalog = build_catalog(site.slug, listings, site.verifier)
     for problem in catalog.problems:
-        hint = MISSING_ARCHIVES_HINT if isinstance(problem, VerificationFailed) else problem.hint
-        raise type(problem)(problem.message, hint)
+        raise type(problem)(problem.message, problem.hint or MISSING_ARCHIVES_HINT)
     with reporter.task("reading new descriptors"):
         recorded, unreadable = _read_records(site, catalog)
     checks = find_missing_archives(site.slug, listings, recorded, site.config.retention, site.verifier)

@@ -20,7 +20,7 @@ from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
-FORMAT = 1
+FORMAT = 2
 DESCRIPTOR_FILE = "descriptor.json"
 """The file name inside the descriptor's archive."""
 MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
@@ -268,7 +268,10 @@ def _is_database(entry: Any) -> bool:
 def _parse(model: type[_Signed], document: dict[str, Any]) -> _Signed:
     name = model.__name__.lower()
     if document.get("format") != FORMAT:
-        raise VerificationFailed(f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}")
+        raise VerificationFailed(
+            f"a {name} has format {document.get('format')!r}; this version reads {FORMAT}",
+            "read it with the version that wrote it; if that is an earlier one, give this one a new repository",
+        )
     try:
         return model.model_validate(document)
     except ValueError as error:

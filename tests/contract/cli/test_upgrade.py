@@ -1,4 +1,4 @@
-"""Vaults that earlier versions wrote stay usable.
+"""Vaults that earlier versions wrote stay usable, or are refused and left alone.
 
 Each archive in ``earlier_versions`` has ``vault`` and ``signing.key.pub`` of a ``Site``, after that version backed up
 the database ``small`` as ``shop`` with ``fingerprints: content``. Add one for each release.
@@ -20,16 +20,21 @@ pytestmark = pytest.mark.slow
 ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())
 
 
+def unpack(archive: Path, site: Site) -> str:
+    """Unpack the vault, and return the setting that trusts its key."""
+    subprocess.run(["tar", "-xzf", archive, "-C", site.path], check=True)
+    public_key = site.path / "signing.key.pub"
+    setting = f"trusted_keys: ['{public_key.read_text().strip()}']"
+    public_key.unlink()
+    return setting
+
+
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
 def test_earlier_vault_is_restored_and_takes_new_backups(
     site: Site, absent_database: Callable[..., str], archive: Path
 ) -> None:
-    subprocess.run(["tar", "-xzf", archive, "-C", site.path], check=True)
-    public_key, target = site.path / "signing.key.pub", absent_database()
-    site.write(
-        {"shop": target}, targets={"shop": target}, extra_yaml=f"trusted_keys: ['{public_key.read_text().strip()}']"
-    )
-    public_key.unlink()
+    target = absent_database()
+    site.write({"shop": target}, targets={"shop": target}, extra_yaml=unpack(archive, site))
 
     site.run("restore", "--to", "spare")
     with site.connect(target) as connection:
@@ -47,3 +52,14 @@ def test_record_of_another_format_stops_pruning_but_not_backups(site: Site, smal
     assert record.name in site.run("prune", expect=16).err
     assert record.name in site.run("verify").err
     assert record.name in site.run("backup").err
+
+
+def test_point_of_another_format_is_reported_and_never_pruned(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database}, extra_yaml=unpack(Path(__file__).with_name("vault_of_format_1.tar.gz"), site))
+    assert "has format 1" in site.run("extract", "--into", "out", expect=13).err
+    new = site.run("backup", "--json").json()["id"]
+
+    assert "the version that wrote it" in site.run("prune", expect=13).err
+    listing = site.run("points", "--json").json()
+    assert [point["id"] for point in listing["points"]] == [new]
+    assert "has format 1" in listing["problems"][0]

@@ -153,10 +153,10 @@ def test_signature_must_match_the_claimed_key() -> None:
 
 
 def test_unknown_format_is_rejected() -> None:
-    body = {**to_document(SEALED), "format": 2}
+    body = {**to_document(SEALED), "format": 3}
     signature = SIGNER.sign(canonical_json(body))
     text = json.dumps({"descriptor": body, "key": SIGNER.public, "signature": signature}).encode()
-    with pytest.raises(VerificationFailed, match="format 2"):
+    with pytest.raises(VerificationFailed, match="format 3"):
         decode_descriptor(text, VERIFIER, _sha256(text))
 
 
