@@ -15,7 +15,6 @@ from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.service.monitor.cluster_status import (
-    AT_RISK,
     ClusterStatus,
 )
 from drkit.service.monitor.status_assessment import assess_status
@@ -200,7 +199,7 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
     offsite = site.vaults["offsite"]
     offsite.delete([archive.name for archive in offsite.archives() if points[1] in archive.name])
     [reported] = [finding for finding in site.status().findings if "missing or changed" in finding.message]
-    assert reported.severity == AT_RISK
+    assert reported.severity is Severity.ERROR
 
 
 def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:
