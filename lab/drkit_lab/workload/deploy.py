@@ -23,7 +23,6 @@ from drkit.cluster.kube.transport import HttpTransport
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.drill import cluster_health
@@ -48,7 +47,7 @@ KINDS = "deployments.apps,daemonsets.apps,clusters.postgresql.cnpg.io"
 KIND_PATHS = {
     "Deployment": "/apis/apps/v1/deployments",
     "DaemonSet": "/apis/apps/v1/daemonsets",
-    CLUSTER: "/apis/postgresql.cnpg.io/v1/clusters",
+    "Cluster": "/apis/postgresql.cnpg.io/v1/clusters",
 }
 
 DEPLOYMENTS = (*((site.name, site.name) for site in SITES), ("postgres", "main-db-pooler"), ("kube-system", "coredns"))
