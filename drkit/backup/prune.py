@@ -17,7 +17,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.providers.hetzner import storage_box
 from drkit.sources.kinds import continuous_archives, expected_sources
-from drkit.steps.restore_journal import points_in_use
+from drkit.steps.restore_summaries import points_in_use
 from drkit.vault.points import archive_names, retention, selection
 from drkit.vault.points.missing_archives import (
     ArchiveCheck,

@@ -22,12 +22,11 @@ from drkit.steps.restore_journal import (
     PlanEntry,
     RestoreEntry,
     RestoreHistory,
-    RunStatus,
     StatusEntry,
-    journal_paths,
     open_journal,
     read_history,
 )
+from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summary
 from drkit.steps.step import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points import archive_names
@@ -48,7 +47,7 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         stack.callback(remove_unused_recoveries)
         journal = open_journal(target, resumed or _new_id(target, datetime.now(UTC)))
         earlier = read_history(journal.path) if resumed else RestoreHistory(journal.path.stem, ())
-        if earlier.finished:
+        if resumed and (summary := read_summary(journal.path)) and summary.finished:
             raise PreflightFailed(f"the restore to {target} has already finished", "see its report")
         attempt = Attempt(backups, journal, earlier, stack)
         try:

@@ -17,7 +17,8 @@ from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
 from drkit.steps.request import LATEST, RestoreRequest
-from drkit.steps.restore_journal import RestoreEntry, points_in_use
+from drkit.steps.restore_journal import RestoreEntry
+from drkit.steps.restore_summaries import points_in_use
 from drkit.steps.restorer import Restorer
 from drkit.steps.step import RestoreContext, RestorePlan
 from drkit.steps.step_results import RecoveredPoints, StepMessage
@@ -154,7 +155,8 @@ class Backups:
                 self.warnings.append(str(entry.value))
 
         PlanExecutor(context, collect_warnings).run(context.plan.recovery_steps)
-        self.add_recovered(point for result in context.results_of(RecoveredPoints) for point in result.points)
+        results = context.results_of(RecoveredPoints)
+        self.add_recovered(point for result in results for point in result.recovered_points)
 
 
 def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Backups:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from drkit.common.config.model import Config
-from drkit.steps.restore_journal import RestoreHistory, journal_paths, read_histories, read_history
+from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summaries, read_summary
 
 
-def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreHistory]:
+def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreSummary]:
     """Return this cluster's restores to one or all targets that were started on this machine, newest first.
 
     Args:
@@ -19,16 +19,16 @@ def read_previous(config: Config, target: str = "", *, strict: bool = False) -> 
     """
     paths = journal_paths(target)
     if strict and paths:
-        read_history(paths[0])
-    return [history for history in read_histories(paths) if history.plan.cluster == config.cluster.name]
+        read_summary(paths[0])
+    return [summary for summary in read_summaries(paths) if summary.plan.cluster == config.cluster.name]
 
 
-def find_resumable(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
-    return next((history for history in (*restores[:1], *_rebuilds(restores)[:1]) if not history.finished), None)
+    return next((summary for summary in (*restores[:1], *_rebuilds(restores)[:1]) if not summary.finished), None)
 
 
-def find_destroyable(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the restore that a teardown deletes: the latest that created servers, then incomplete ones.
 
     An older successful restore is never chosen, so a second teardown cannot delete the live cluster.
@@ -40,18 +40,18 @@ def find_destroyable(restores: Sequence[RestoreHistory]) -> RestoreHistory | Non
     return next(filter(_is_incomplete, candidates), latest) if latest.removed else latest
 
 
-def find_conflicting(restores: Sequence[RestoreHistory]) -> RestoreHistory | None:
+def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return a restore that left an incomplete cluster whose names a new restore would need."""
-    last = next((history for history in _rebuilds(restores) if not history.plan.request.is_rehearsal), None)
+    last = next((summary for summary in _rebuilds(restores) if not summary.is_rehearsal), None)
     return last if last and _is_incomplete(last) else None
 
 
-def _is_incomplete(history: RestoreHistory) -> bool:
+def _is_incomplete(summary: RestoreSummary) -> bool:
     """Return whether a restore, or its deletion, was started but not completed."""
-    if history.finished:
-        return history.destroyed and not history.removed
-    return bool(history.steps)
+    if summary.finished:
+        return summary.destroyed and not summary.removed
+    return bool(summary.statuses)
 
 
-def _rebuilds(restores: Iterable[RestoreHistory]) -> list[RestoreHistory]:
-    return [history for history in restores if history.plan.machines and not history.plan.is_provisional]
+def _rebuilds(restores: Iterable[RestoreSummary]) -> list[RestoreSummary]:
+    return [summary for summary in restores if summary.plan.machines and not summary.plan.is_provisional]

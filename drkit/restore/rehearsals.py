@@ -20,7 +20,8 @@ from drkit.providers.provider import Provider, ResourceResult
 from drkit.restore.previous_restores import read_previous
 from drkit.restore.request_checks import get_target
 from drkit.restore.teardown import destroy_restore, read_points, require_unused
-from drkit.steps.restore_journal import RestoreHistory, RunStatus, StatusEntry
+from drkit.steps.restore_journal import record_status
+from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
 from drkit.target.admin_api import find_existing_api_host, open_api_access
 from drkit.target.machines import target_ssh_settings
@@ -58,9 +59,9 @@ def list_rehearsals(config: Config) -> ActiveRehearsals:
     """Return the rehearsals that this machine's journals record."""
     rehearsals = (
         ActiveRehearsal(
-            restore=history.restore_id, target=history.plan.target, expires=expires, finished=history.succeeded
+            restore=summary.restore_id, target=summary.plan.target, expires=expires, finished=summary.succeeded
         )
-        for history, expires in _read_active(config)
+        for summary, expires in _read_active(config)
     )
     return ActiveRehearsals(rehearsals=tuple(rehearsals))
 
@@ -74,18 +75,18 @@ def stop_rehearsals(site: Site, target: str, reporter: Reporter) -> StoppedRehea
     config, removed = site.config, list[ResourceResult]()
     settings = get_target(config, target)
     with lock_target(target):
-        for history, _ in _read_active(config, target):
-            if settings.creates_servers and history.plan.machines:
+        for summary, _ in _read_active(config, target):
+            if settings.creates_servers and summary.plan.machines:
                 provider = factory.create_provider(config, target, reporter)
-                require_unused(config, provider, history.restore_id, lambda: read_points(site, reporter))
-                removed += destroy_restore(config, provider, history.restore_id)
+                require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))
+                removed += destroy_restore(config, provider, summary.restore_id)
                 continue
-            if history.plan.namespaces:
+            if summary.plan.namespaces:
                 with _connect(config, target) as api:
-                    removed += delete_namespaces(api, history.restore_id)
+                    removed += delete_namespaces(api, summary.restore_id)
             else:
-                reporter.warn(f"rehearsal {history.restore_id} used your own hosts or databases: clear them yourself")
-            history.journal.append(StatusEntry(status=RunStatus.REMOVED))
+                reporter.warn(f"rehearsal {summary.restore_id} used your own hosts or databases: clear them yourself")
+            record_status(summary, RunStatus.REMOVED)
     return StoppedRehearsals(reaped={target: tuple(removed)})
 
 
@@ -127,8 +128,8 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
         else:
             with _connect(config, target) as api:
                 removed = tuple(reap_namespaces(api, now))
-        for history in _read_expired(config, target, now):
-            history.journal.append(StatusEntry(status=RunStatus.REMOVED))  # even if another machine deleted it
+        for summary in _read_expired(config, target, now):
+            record_status(summary, RunStatus.REMOVED)  # even if another machine deleted it
         return removed
 
 
@@ -154,14 +155,14 @@ def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator
         raise refusals[0]
 
 
-def _read_active(config: Config, target: str = "") -> Iterator[tuple[RestoreHistory, datetime]]:
-    for history in read_previous(config, target):
-        if (expires := history.plan.request.expires) and not history.removed:
-            yield history, expires
+def _read_active(config: Config, target: str = "") -> Iterator[tuple[RestoreSummary, datetime]]:
+    for summary in read_previous(config, target):
+        if (expires := summary.plan.request.expires) and not summary.removed:
+            yield summary, expires
 
 
-def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreHistory]:
-    return [history for history, expires in _read_active(config, target) if expires <= now]
+def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreSummary]:
+    return [summary for summary, expires in _read_active(config, target) if expires <= now]
 
 
 @contextmanager

@@ -14,7 +14,8 @@ from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp, Value
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, RunStatus, StatusEntry
+from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry
+from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestorePlan, Step, StepCategory, sort_steps
 from drkit.steps.step_results import OldDnsRecord, StepMessage, UnrestoredItem
 from drkit.vault.points.archive_names import slug

@@ -17,7 +17,8 @@ from drkit.restore.previous_restores import find_conflicting, find_resumable, re
 from drkit.restore.request_checks import check_restore_request
 from drkit.restore.restore_report import PlanPreview, RestoreReport
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.restore_journal import read_history
+from drkit.steps.restore_summaries import RestoreSummary
 from drkit.steps.step import RestorePlan
 from drkit.steps.target_lock import running_restores
 from drkit.target.infrastructure import desired_resources
@@ -90,14 +91,15 @@ def _preview(backups: Backups, plan: RestorePlan, refusals: Iterable[DrkitError]
     return PlanPreview(**dict(plan), refusals=tuple(Finding.from_error(error) for error in errors))
 
 
-def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreHistory, RestorePlan]:
+def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSummary, RestorePlan]:
     check_restore_request(config, request, resuming=True)
-    history = find_resumable(read_previous(config, request.target, strict=True))
-    if history is None:
+    summary = find_resumable(read_previous(config, request.target, strict=True))
+    if summary is None:
         raise PreflightFailed(
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
-    return history, history.plan.replace(request=history.plan.request.resumed_with(request))
+    plan = read_history(summary.path).plan
+    return summary, plan.replace(request=plan.request.resumed_with(request))
 
 
 def _approve(config: Config, plan: RestorePlan, confirm: Confirm) -> None:

@@ -19,7 +19,8 @@ from drkit.restore.fencing import Fence
 from drkit.restore.previous_restores import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
 from drkit.sources.kinds import kind_of
-from drkit.steps.restore_journal import RestoreHistory, RunStatus, StatusEntry, journal_paths, read_histories
+from drkit.steps.restore_journal import record_status
+from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.point import Point
@@ -41,8 +42,8 @@ def tear_down(site: Site, target: str, confirm: Callable[[str], None], reporter:
         TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
     """
     config, settings = site.config, get_target(site.config, target)
-    history = find_destroyable(read_previous(config, target, strict=True))
-    if history is None:
+    summary = find_destroyable(read_previous(config, target, strict=True))
+    if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
     if settings.servers and not settings.creates_servers:
         raise PreflightFailed(
@@ -50,9 +51,9 @@ def tear_down(site: Site, target: str, confirm: Callable[[str], None], reporter:
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
             " restore; or continue with --resume",
         )
-    provider, restore_id = factory.create_provider(config, target, reporter), history.restore_id
+    provider, restore_id = factory.create_provider(config, target, reporter), summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
-    if not (history.plan.request.is_rehearsal or history.removed):
+    if not (summary.is_rehearsal or summary.removed):
         confirm(
             f"this deletes everything that restore {restore_id} created on {target}, including its servers and their"
             " disks, and reverts its changes to DNS and load balancer"
@@ -65,17 +66,17 @@ def destroy_restore(config: Config, provider: Provider, restore_id: str) -> tupl
     """Delete a restore's resources. It can then no longer be resumed. The caller holds the target's lock."""
     # Checked under the lock: the restore may have finished while the user was at the prompt.
     require_unused(config, provider, restore_id)
-    history = _find_history(restore_id)
-    if history:
-        history.journal.append(StatusEntry(status=RunStatus.DESTROYED))
+    summary = _find_summary(restore_id)
+    if summary:
+        record_status(summary, RunStatus.DESTROYED)
     resources = provider.destroy(restore_id)
-    if history:
-        history.journal.append(StatusEntry(status=RunStatus.REMOVED))
+    if summary:
+        record_status(summary, RunStatus.REMOVED)
     return resources
 
 
-def _find_history(restore_id: str) -> RestoreHistory | None:
-    return next(read_histories(path for path in journal_paths() if path.stem == restore_id), None)
+def _find_summary(restore_id: str) -> RestoreSummary | None:
+    return next(read_summaries(path for path in journal_paths() if path.stem == restore_id), None)
 
 
 def read_points(site: Site, reporter: Reporter) -> Iterable[Point]:
@@ -112,9 +113,9 @@ def require_unused(
 def _signs_of_use(
     config: Config, restore_id: str, servers: Mapping[str, frozenset[str]], points: Callable[[], Iterable[Point]]
 ) -> Iterator[str]:
-    history = _find_history(restore_id)
+    summary = _find_summary(restore_id)
     # Health URLs do not matter here: during an outage, production still holds the only copy of its newest data.
-    if history and history.succeeded and not history.plan.request.is_rehearsal:
+    if summary and summary.succeeded and not summary.is_rehearsal:
         yield "it finished, and its servers are running"
     for server in config.cluster.servers:
         # After --replace the name is also the old server's, and proves nothing.
@@ -123,7 +124,7 @@ def _signs_of_use(
     addresses = frozenset[str]().union(*servers.values())
     for answer in old_cluster.probe_health_urls(health.url for health in config.health):
         # Once the old cluster is fenced, an answer from a load balancer or CDN comes from this one.
-        if answer.address in addresses or (history and Fence().id in history.results):
+        if answer.address in addresses or (summary and Fence().id in summary.completed_steps):
             yield f"{answer} answers"
     started = point_time(restore_id.upper())
     for point in points():

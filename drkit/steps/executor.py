@@ -14,7 +14,8 @@ from contextlib import AbstractContextManager, nullcontext
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.waiting import poll
-from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, RunStatus, StatusEntry
+from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
+from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepMessage, StepResult
 

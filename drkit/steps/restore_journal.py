@@ -6,48 +6,25 @@ one when it ends. An entry that a crash truncated is ignored, which is safe beca
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
-from enum import StrEnum, auto
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import Field
 
 from drkit.common import state
-from drkit.common.errors import PreflightFailed
 from drkit.common.redaction import mask_document
 from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp, Value
+from drkit.steps.restore_summaries import RestoreSummary, RunStatus, read_entries
 from drkit.steps.step import RestorePlan
-from drkit.steps.step_results import RecoveredPoints, StepMessage, StepResult, StoredResult, UnrestoredItem
-from drkit.vault.points.archive_names import point_time, slug
+from drkit.steps.step_results import StepMessage, StepResult, StoredResult, UnrestoredItem
+from drkit.vault.points.archive_names import slug
 
 E = TypeVar("E")
 
-_SCANNED_JOURNALS = 50
 _MASKED_KEYS = frozenset({"value", "error", "unrestored"})
 """Masking the rest could prevent resuming: a database's name may equal a password. A result masks itself."""
-
-
-class RunStatus(StrEnum):
-    """The status of a step, an attempt or a restore."""
-
-    STARTED = auto()
-    DONE = auto()
-    PARTIAL = auto()
-    """In reports: the step is done, but some items were not restored."""
-    FAILED = auto()
-    INTERRUPTED = auto()
-    KILLED = auto()
-    """In reports: the step or attempt ended without recording a status."""
-    FINISHED = auto()
-    DESTROYED = auto()
-    """Deletion of the restore's resources has started."""
-    REMOVED = auto()
-    """Deletion of the restore's resources is complete."""
 
 
 class PlanEntry(Value):
@@ -104,10 +81,6 @@ class RestoreHistory:
         return self.entries_of(PlanEntry)[-1].plan
 
     @property
-    def journal(self) -> Journal[RestoreEntry]:
-        return open_journal(self.plan.target, self.restore_id)
-
-    @property
     def steps(self) -> dict[str, RunStatus]:
         """The latest status of each step that was started."""
         return {entry.step: entry.status for entry in self.entries_of(StatusEntry) if entry.step}
@@ -121,37 +94,6 @@ class RestoreHistory:
     def copies(self) -> dict[str, str]:
         return next((entry.copies for entry in reversed(self.entries_of(CopiesEntry))), {})
 
-    @property
-    def finished(self) -> bool:
-        """Whether the restore succeeded or was destroyed, and so cannot be resumed."""
-        return self.destroyed or self.succeeded
-
-    @property
-    def succeeded(self) -> bool:
-        return self._has_status(RunStatus.FINISHED)
-
-    @property
-    def destroyed(self) -> bool:
-        return self._has_status(RunStatus.DESTROYED) or self.removed
-
-    @property
-    def removed(self) -> bool:
-        return self._has_status(RunStatus.REMOVED)
-
-    @property
-    def recovered_points(self) -> list[str]:
-        results = self.results.values()
-        return [point for result in results if isinstance(result, RecoveredPoints) for point in result.points]
-
-    @property
-    def point_ids(self) -> set[str]:
-        """The recovery points that ``--resume`` needs."""
-        planned = () if self.plan.is_provisional else self.plan.sources
-        return {*self.recovered_points, *(source.point for source in planned)}
-
-    def _has_status(self, status: RunStatus) -> bool:
-        return any(entry.status is status for entry in self.entries_of(StatusEntry))
-
 
 def open_journal(target: str, restore_id: str) -> Journal[RestoreEntry]:
     """Return the journal of a restore. The first entry creates its file."""
@@ -164,36 +106,15 @@ def _mask_messages(document: dict[str, Any]) -> dict[str, Any]:
     return {key: mask_document(value) if key in _MASKED_KEYS else value for key, value in document.items()}
 
 
-def journal_paths(target: str = "") -> list[Path]:
-    """Return the journals of one target or of all targets, newest first."""
-    paths = state.state_dir().glob(f"restores/{slug(target) if target else '*'}/*.jsonl")
-    return sorted(paths, key=lambda path: path.stem, reverse=True)
-
-
 def read_history(path: Path) -> RestoreHistory:
     """Return the contents of a journal.
 
     Raises:
         PreflightFailed: an incompatible version of drkit wrote it.
     """
-    try:
-        return RestoreHistory(path.stem, tuple(Journal[RestoreEntry](path, RestoreEntry).read()))
-    except ValueError as error:
-        raise PreflightFailed(
-            f"cannot read the journal of restore {path.stem}: another version of drkit wrote it",
-            "use that version, or start a new restore without --resume",
-        ) from error
+    return RestoreHistory(path.stem, read_entries(path, RestoreEntry))
 
 
-def read_histories(paths: Iterable[Path]) -> Iterator[RestoreHistory]:
-    """Yield the contents of those journals that have a plan which this version can read."""
-    for path in paths:
-        with suppress(PreflightFailed, FileNotFoundError):
-            if (history := read_history(path)).entries:
-                yield history
-
-
-def points_in_use(since: datetime) -> frozenset[str]:
-    """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
-    paths = (path for path in journal_paths()[:_SCANNED_JOURNALS] if (point_time(path.stem.upper()) or since) > since)
-    return frozenset(point for history in read_histories(paths) if not history.finished for point in history.point_ids)
+def record_status(restore: RestoreSummary, status: RunStatus) -> None:
+    """Append a new status to the journal of an earlier restore."""
+    open_journal(restore.plan.target, restore.restore_id).append(StatusEntry(status=status))

@@ -32,9 +32,9 @@ class StepResult(Value):
 class RecoveredPoints(StepResult):
     """The ids of the recovery points that a ``RecoveryStep`` has created on this machine."""
 
-    unmasked = ("points",)
+    unmasked = ("recovered_points",)
 
-    points: tuple[str, ...]
+    recovered_points: tuple[str, ...]
 
 
 class UnrestoredItem(Value):

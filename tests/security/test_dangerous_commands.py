@@ -15,7 +15,8 @@ from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.providers.provider import ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths
+from drkit.steps.restore_journal import StatusEntry
+from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.step_results import StepResult
 from drkit.vault.borg import open_vaults
 from drkit_lab.hetzner_api.http_server import HetznerStandIn

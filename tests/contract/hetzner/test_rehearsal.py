@@ -21,11 +21,12 @@ from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import REMOVED, RETAINED, DesiredResources
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores, reap_target
-from drkit.steps.restore_journal import RestoreEntry, RunStatus, StatusEntry, read_history
+from drkit.steps.restore_journal import RestoreEntry, StatusEntry
+from drkit.steps.restore_summaries import RunStatus
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
 from tests.support.http_sink import Sink, sink
-from tests.support.restore.step_runner import make_plan, write_journal
+from tests.support.restore.step_runner import make_plan, summary_of, write_journal
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})
@@ -195,6 +196,6 @@ def test_removed_rehearsal_causes_no_later_alert(
 ) -> None:
     restore_journal = machine.begin_rehearsal("new", datetime.now(UTC) - timedelta(minutes=1))
     assert machine.run_reap_job() == 0
-    assert read_history(restore_journal.path).destroyed
+    assert summary_of(restore_journal.path).destroyed
     monkeypatch.setenv("PROJECT", "revoked")
     assert machine.run_reap_job() == 0

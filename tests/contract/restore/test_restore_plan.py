@@ -22,11 +22,12 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.values import from_document
-from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths, read_history
+from drkit.steps.restore_journal import StatusEntry
+from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.step import RestorePlan
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.descriptor import UncoveredVolume
-from tests.support.restore.step_runner import write_journal
+from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
 CONFIG = """
@@ -270,7 +271,7 @@ def test_restore_of_another_cluster_is_neither_resumed_nor_destroyed(cli: Restor
 def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: RestoreCli) -> None:
     with interrupted_restore(cli, "hosts"):
         assert "are your own" in cli.run("--to", "hosts", command="teardown", expect=16).stderr
-        assert not read_history(journal_paths("hosts")[0]).finished
+        assert not summary_of(journal_paths("hosts")[0]).finished
 
 
 @pytest.mark.parametrize(

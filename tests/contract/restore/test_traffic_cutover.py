@@ -21,7 +21,6 @@ from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer,
 from drkit.restore import teardown
 from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
-from drkit.steps.restore_journal import read_history
 from drkit.steps.step_results import OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
@@ -31,7 +30,7 @@ from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
 from tests.support.restore.planning import machine_plan
-from tests.support.restore.step_runner import StepRunner, write_journal
+from tests.support.restore.step_runner import StepRunner, summary_of, write_journal
 
 TOKEN = "a-token-for-tests"
 CONFIG = """
@@ -310,7 +309,7 @@ def test_destroy_is_idempotent_and_finishes_the_journal(api: HetznerStandIn, tmp
     names = {resource.name for resource in teardown.destroy_restore(*arguments)}
     assert {case.server(name).name for name in old_cluster.NODES} <= names
     assert teardown.destroy_restore(*arguments) == ()
-    assert read_history(journal.path).finished
+    assert summary_of(journal.path).finished
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Self
 
@@ -18,7 +19,8 @@ from drkit.restore.restore_report import RestoreReport
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restore_journal import PlanEntry, RestoreEntry, journal_paths, open_journal
+from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
+from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summary
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import AdminApi
@@ -55,6 +57,12 @@ def write_journal(plan: RestorePlan, *entries: RestoreEntry, restore_id: str = R
     for entry in (PlanEntry(plan=plan), *entries):
         journal.append(entry)
     return journal
+
+
+def summary_of(path: Path) -> RestoreSummary:
+    summary = read_summary(path)
+    assert summary
+    return summary
 
 
 def run_plan(plan: RestorePlan, backups: Backups | None = None, *, resume: bool = True) -> RestoreReport:

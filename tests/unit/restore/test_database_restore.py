@@ -24,7 +24,8 @@ from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.postgres.restore import database_plan
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restore_journal import RunStatus, StatusEntry, journal_paths, read_histories, read_history
+from drkit.steps.restore_journal import StatusEntry, read_history
+from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
 from drkit.steps.step import RestorePlan
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
@@ -33,7 +34,14 @@ from drkit.vault.points.point import SourceCopies
 from drkit.vault.vault import VaultReader
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 from tests.support.restore.planning import actions
-from tests.support.restore.step_runner import StepRunner, make_backups, make_config, make_plan, write_journal
+from tests.support.restore.step_runner import (
+    StepRunner,
+    make_backups,
+    make_config,
+    make_plan,
+    summary_of,
+    write_journal,
+)
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
 
@@ -169,11 +177,11 @@ def test_journal_records_plan_step_status_and_completion() -> None:
     assert read_history(log.path).plan == make_plan(target="Größe")
     assert read_history(log.path).steps == {"load a": RunStatus.STARTED}
     log.append(StatusEntry(step="load a", status=RunStatus.DONE, result=LoadedDump(records=3)))
-    assert not read_history(log.path).finished
+    assert not summary_of(log.path).finished
     log.append(StatusEntry(status=RunStatus.FINISHED))
     assert read_history(log.path).steps == {"load a": RunStatus.DONE}
     assert read_history(log.path).results == {"load a": LoadedDump(records=3)}
-    assert read_history(log.path).finished
+    assert summary_of(log.path).finished
 
 
 def test_truncated_journal_line_is_ignored() -> None:
@@ -190,7 +198,7 @@ def test_truncated_journal_line_is_ignored() -> None:
 def test_journal_without_a_plan_is_ignored() -> None:
     log = write_journal(make_plan(target="Größe"))
     log.path.write_bytes(b'{"pla')
-    assert not list(read_histories([log.path]))
+    assert not list(read_summaries([log.path]))
 
 
 def test_newest_journal_is_selected_per_target() -> None:

@@ -30,18 +30,18 @@ from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProvisionedServer
-from drkit.restore.previous_restores import read_previous
 from drkit.restore.restore_report import RestoreReport, find_critical_path
 from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
 from drkit.steps import executor
 from drkit.steps.executor import ready_steps
-from drkit.steps.restore_journal import RestoreHistory, RunStatus, journal_paths, read_history
+from drkit.steps.restore_journal import RestoreHistory, read_history
+from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, sort_steps
 from drkit.steps.step_results import OldDnsRecord, StepResult
 from drkit.steps.target_lock import running_restores
 from drkit.target.machines import CreatedServer, NewNode
-from tests.support.restore.step_runner import FakeStep, make_backups, make_config, make_plan, run_plan, write_journal
+from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan, write_journal
 
 Run = Callable[[StepCall], StepResult | None]
 
@@ -130,7 +130,7 @@ def test_journal_of_another_version_is_refused(renamed: str) -> None:
     path = write_journal(_plan(_step("a"))).path
     path.write_text(path.read_text().replace(renamed, "unknown"))
     with pytest.raises(PreflightFailed, match="another version"):
-        read_previous(make_config(), "spare", strict=True)
+        read_history(path)
 
 
 def test_independent_steps_run_concurrently() -> None:

@@ -21,7 +21,8 @@ from drkit.restore import report_output, restore_report
 from drkit.restore.restore_report import AttemptReport, PlanPreview, RestoreReport
 from drkit.service.read_status import read_latest_restores
 from drkit.steps.plan_contents import PlannedSource
-from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, RunStatus, StatusEntry
+from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, StatusEntry
+from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestorePlan, Step, StepCategory
 from drkit.steps.step_results import StepMessage, StepResult
 from tests.support import html_checks

@@ -13,7 +13,8 @@ from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, Provis
 from drkit.restore import old_cluster, provision
 from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets
-from drkit.steps.restore_journal import RunStatus, StatusEntry, read_history
+from drkit.steps.restore_journal import StatusEntry, read_history
+from drkit.steps.restore_summaries import RunStatus
 from drkit.target.machines import CreatedServer, NewNode, read_public_key, target_ssh_settings
 from tests.support.restore.step_runner import make_plan, write_journal
 

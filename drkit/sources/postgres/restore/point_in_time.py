@@ -68,7 +68,7 @@ class RecoverFromWal(RecoveryStep):
             raise
         for warning in recovery.warnings:
             call.warn(warning)
-        return RecoveredPoints(points=tuple(point.id for point in points))
+        return RecoveredPoints(recovered_points=tuple(point.id for point in points))
 
 
 def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:

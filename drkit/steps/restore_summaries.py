@@ -1,0 +1,161 @@
+"""What the journals say about earlier restores, for every command that does not continue one.
+
+A summary reads neither steps nor options, so a restore that another version of drkit started can still be torn down,
+and keeps its recovery points. The fields that are read here must keep their names in ``restore_journal``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum, auto
+from pathlib import Path
+from typing import Any
+
+from drkit.common import state
+from drkit.common.errors import PreflightFailed
+from drkit.common.state_files import Journal
+from drkit.common.values import Timestamp, Value
+from drkit.vault.points.archive_names import point_time, slug
+
+_SCANNED_JOURNALS = 50
+
+
+class RunStatus(StrEnum):
+    """The status of a step, an attempt or a restore."""
+
+    STARTED = auto()
+    DONE = auto()
+    PARTIAL = auto()
+    """In reports: the step is done, but some items were not restored."""
+    FAILED = auto()
+    INTERRUPTED = auto()
+    KILLED = auto()
+    """In reports: the step or attempt ended without recording a status."""
+    FINISHED = auto()
+    DESTROYED = auto()
+    """Deletion of the restore's resources has started."""
+    REMOVED = auto()
+    """Deletion of the restore's resources is complete."""
+
+
+class _Request(Value):
+    expires: Timestamp | None = None
+
+
+class _Source(Value):
+    point: str
+
+
+class PlanSummary(Value):
+    """The part of a ``RestorePlan`` that tells what the restore uses and creates."""
+
+    cluster: str
+    target: str
+    request: _Request
+    sources: tuple[_Source, ...]
+    machines: tuple[object, ...]
+    namespaces: tuple[str, ...]
+    is_provisional: bool
+
+
+class _Result(Value):
+    recovered_points: tuple[str, ...] = ()
+
+
+class _Entry(Value):
+    plan: PlanSummary | None = None
+    step: str = ""
+    status: str = ""
+    result: _Result | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreSummary:
+    """How far one restore has got."""
+
+    path: Path
+    plan: PlanSummary
+    statuses: frozenset[str]
+    """All statuses that the restore and its steps have had."""
+    completed_steps: frozenset[str]
+    recovered_points: tuple[str, ...]
+
+    @property
+    def restore_id(self) -> str:
+        return self.path.stem
+
+    @property
+    def is_rehearsal(self) -> bool:
+        return self.plan.request.expires is not None
+
+    @property
+    def finished(self) -> bool:
+        """Whether the restore succeeded or was destroyed, and so cannot be resumed."""
+        return self.destroyed or self.succeeded
+
+    @property
+    def succeeded(self) -> bool:
+        return RunStatus.FINISHED in self.statuses
+
+    @property
+    def destroyed(self) -> bool:
+        return RunStatus.DESTROYED in self.statuses or self.removed
+
+    @property
+    def removed(self) -> bool:
+        return RunStatus.REMOVED in self.statuses
+
+    @property
+    def point_ids(self) -> set[str]:
+        """The recovery points that ``--resume`` needs."""
+        planned = () if self.plan.is_provisional else self.plan.sources
+        return {*self.recovered_points, *(source.point for source in planned)}
+
+
+def journal_paths(target: str = "") -> list[Path]:
+    """Return the journals of one target or of all targets, newest first."""
+    paths = state.state_dir().glob(f"restores/{slug(target) if target else '*'}/*.jsonl")
+    return sorted(paths, key=lambda path: path.stem, reverse=True)
+
+
+def read_entries(path: Path, declared: Any) -> tuple[Any, ...]:
+    """Return the entries of a journal, or raise ``PreflightFailed`` if they do not fit the declared type."""
+    try:
+        return tuple(Journal[Any](path, declared).read())
+    except ValueError as error:
+        raise PreflightFailed(
+            f"cannot read the journal of restore {path.stem}: another version of drkit wrote it",
+            "use that version, or start a new restore without --resume",
+        ) from error
+
+
+def read_summary(path: Path) -> RestoreSummary | None:
+    """Return the summary of a journal, or None if not even the plan was written. See ``read_entries`` for errors."""
+    entries: tuple[_Entry, ...] = read_entries(path, _Entry)
+    plans = [entry.plan for entry in entries if entry.plan]
+    if not plans:
+        return None
+    return RestoreSummary(
+        path=path,
+        plan=plans[-1],
+        statuses=frozenset(entry.status for entry in entries if entry.status),
+        completed_steps=frozenset(entry.step for entry in entries if entry.status == RunStatus.DONE),
+        recovered_points=tuple(point for entry in entries if entry.result for point in entry.result.recovered_points),
+    )
+
+
+def read_summaries(paths: Iterable[Path]) -> Iterator[RestoreSummary]:
+    """Yield the summaries of those journals that have one."""
+    for path in paths:
+        with suppress(PreflightFailed, FileNotFoundError):
+            if summary := read_summary(path):
+                yield summary
+
+
+def points_in_use(since: datetime) -> frozenset[str]:
+    """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
+    paths = (path for path in journal_paths()[:_SCANNED_JOURNALS] if (point_time(path.stem.upper()) or since) > since)
+    return frozenset(point for summary in read_summaries(paths) if not summary.finished for point in summary.point_ids)
