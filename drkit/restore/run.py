@@ -52,7 +52,8 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
     interrupted, plan = _find_interrupted(site.config, request)
     backups = open_backups(site, request, reporter)
     backups.add_recovered(interrupted.recovered_points)
-    _confirm_consequences(site.config, plan, confirm)
+    # The plan's own takeover is confirmed already, and by now the new cluster may answer the health URLs.
+    _confirm_consequences(site.config, plan, request, confirm)
     with start_attempt(backups, request.target, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
@@ -105,7 +106,7 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
 def _approve(config: Config, plan: RestorePlan, confirm: Confirm) -> None:
     for refusal in _find_refusals(config, plan):
         raise refusal
-    _confirm_consequences(config, plan, confirm)
+    _confirm_consequences(config, plan, plan.request, confirm)
 
 
 def _find_refusals(config: Config, plan: RestorePlan) -> Iterator[PreflightFailed]:
@@ -126,8 +127,8 @@ def _find_refusals(config: Config, plan: RestorePlan) -> Iterator[PreflightFaile
         )
 
 
-def _confirm_consequences(config: Config, plan: RestorePlan, confirm: Confirm) -> None:
+def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
     if plan.overwrites and not plan.request.is_rehearsal:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
-    if plan.steps_of(Fence) and (consequence := check_takeover(plan.request, [health.url for health in config.health])):
+    if plan.steps_of(Fence) and (consequence := check_takeover(given, [health.url for health in config.health])):
         confirm(consequence)

@@ -1,0 +1,42 @@
+"""What the options of a restore still mean when it is resumed."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from drkit.common.progress import PlainReporter
+from drkit.restore import old_cluster, run
+from drkit.restore.attempt import Attempt
+from drkit.restore.fencing import Fence
+from drkit.steps.request import RestoreRequest
+from drkit.steps.step import RestorePlan
+from tests.support.restore.step_runner import ETCD, make_backups, make_config, make_plan, write_journal
+
+
+@pytest.fixture
+def execute(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replace the vaults, the planner and the execution of the plan."""
+    monkeypatch.setattr(run, "open_backups", lambda *_: make_backups())
+    monkeypatch.setattr(run, "build_plan", lambda _, request: make_plan().replace(request=request))
+    monkeypatch.setattr(Attempt, "execute", mock := Mock())
+    return mock
+
+
+def _resume(plan: RestorePlan, **options: Any) -> list[str]:
+    """Resume a plan, and return what the user had to confirm."""
+    write_journal(plan)
+    site, asked = Mock(config=make_config(targets={"new": {"servers": ["s1"]}})), list[str]()
+    run.resume(site, RestoreRequest(target="new", **options), asked.append, PlainReporter())
+    return asked
+
+
+@pytest.mark.usefixtures("execute")
+@pytest.mark.parametrize("option", ["replace_servers", "switch_off", "old_is_dead"])
+def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(old_cluster, "probe_health_urls", lambda urls: [] if urls == () else ["the new cluster"])
+    plan = make_plan(Fence(), mode=ETCD)
+    assert not _resume(plan.replace(request=plan.request.replace(**{option: True})))
+    assert "powers off the old servers" in _resume(plan, switch_off=True)[0]
