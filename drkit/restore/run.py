@@ -57,7 +57,8 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
     with start_attempt(backups, request.target, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = build_plan(backups, plan.request)
+            # Only the recovery has run so far, so no other failure can have been accepted.
+            plan = build_plan(backups, plan.request.replace(accept_failures=False))
             _approve(site.config, plan, confirm)
         return attempt.execute(plan)
 
@@ -100,6 +101,8 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
     plan = read_history(summary.path).plan
+    if plan.is_provisional and plan.request.strict:  # it was not --strict that stopped the recovery
+        request = request.replace(strict=True)
     return summary, plan.replace(request=plan.request.resumed_with(request))
 
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -21,7 +22,7 @@ from drkit.restore import extract_files
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_plan
 from drkit.sources.commands.dump_step import LoadedDump
-from drkit.sources.postgres.restore import database_plan
+from drkit.sources.postgres.restore import database_plan, database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import StatusEntry, read_history
@@ -277,3 +278,13 @@ def test_accepting_a_missing_source_accepts_no_later_loss() -> None:
     assert not plan.replace(request=plan.request.resumed_with(RestoreRequest())).accepts_further_loss
     assert plan.replace(request=plan.request.resumed_with(RestoreRequest(accept_data_loss=True))).accepts_further_loss
     assert _build(backups, point=point_id(NOON), only=("database/a",), accept_data_loss=True).accepts_further_loss
+
+
+def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: pytest.MonkeyPatch) -> None:
+    backups = _planning(source("database/a"), failed("database/b"))
+    plan = _build(backups, point=point_id(NOON), accept_data_loss=True)
+    monkeypatch.setenv("DSN", "dbname=a")
+    monkeypatch.setattr(database_steps, "check_database", check := Mock(side_effect=PreflightFailed("extension")))
+    with pytest.raises(PreflightFailed):
+        StepRunner(plan, [source("database/a")], config=backups.config).run("create")
+    assert not check.call_args.kwargs["accept_incomplete"]

@@ -40,3 +40,10 @@ def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: 
     plan = make_plan(Fence(), mode=ETCD)
     assert not _resume(plan.replace(request=plan.request.replace(**{option: True})))
     assert "powers off the old servers" in _resume(plan, switch_off=True)[0]
+
+
+def test_accepting_a_failed_recovery_accepts_no_later_failure(execute: Mock) -> None:
+    _resume(make_plan(strict=True).replace(is_provisional=True), accept_data_loss=True)
+    (plan,) = execute.call_args.args
+    assert plan.request.strict
+    assert not plan.request.accept_failures

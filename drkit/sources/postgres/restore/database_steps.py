@@ -120,10 +120,11 @@ class CreateDatabase(DatabaseStep):
     title = "create a staging database, unless the database exists"
 
     def run_on_server(self, call: StepCall) -> None:
-        database = self.target(call)
-        if self.cluster:
+        database, plan = self.target(call), call.context.plan
+        # If the option was given for the plan's losses, a missing extension stops here, where --resume can accept it.
+        if self.cluster or (plan.request.accept_data_loss and not plan.accepts_further_loss):
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
-            check_database(database, must_be_empty=True, accept_incomplete=call.context.request.accept_data_loss)
+            check_database(database, must_be_empty=True, accept_incomplete=plan.accepts_further_loss)
         for difference in load_and_verify.create_database(database):
             call.warn(difference)
 
