@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 
 from drkit.common import process
-from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed
+from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state_files import Journal
 from drkit.restore.image_pulls import report_image_pulls
@@ -52,9 +52,10 @@ def start_attempt(backups: Backups, target: str, *, resumed: str = "") -> Iterat
         attempt = Attempt(backups, journal, earlier, stack)
         try:
             yield attempt
-        except DrkitError:
-            if attempt.has_only_recovered and not resumed:
-                journal.path.unlink()  # a refused restore leaves nothing behind
+        except DrkitError as error:
+            # A refused restore leaves nothing behind. It would hide the interrupted one that occupies the target.
+            if attempt.has_only_recovered and (not resumed or isinstance(error, TargetNotEmpty)):
+                journal.path.unlink()
             raise
 
 

@@ -7,11 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from drkit.common.errors import TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.restore import old_cluster, run
 from drkit.restore.attempt import Attempt
 from drkit.restore.fencing import Fence
 from drkit.steps.request import RestoreRequest
+from drkit.steps.restore_summaries import journal_paths
 from drkit.steps.step import RestorePlan
 from tests.support.restore.step_runner import ETCD, make_backups, make_config, make_plan, write_journal
 
@@ -47,3 +49,11 @@ def test_accepting_a_failed_recovery_accepts_no_later_failure(execute: Mock) -> 
     (plan,) = execute.call_args.args
     assert plan.request.strict
     assert not plan.request.accept_failures
+
+
+def test_refused_recovery_does_not_hide_an_interrupted_restore(execute: Mock) -> None:
+    earlier = write_journal(make_plan(), restore_id="20260101t120000z-abc123")
+    execute.side_effect = TargetNotEmpty("s1 belongs to another restore")
+    with pytest.raises(TargetNotEmpty):
+        _resume(make_plan().replace(is_provisional=True))
+    assert journal_paths("new") == [earlier.path]
