@@ -139,7 +139,8 @@ class VerifyVolume(_ClaimStep):
     category = StepCategory.VERIFICATION
 
     def run(self, call: StepCall) -> VerifiedVolume:
-        if any(result.skipped for result in call.inputs):
+        loaded = call.context.results.get(LoadVolume(claim=self.claim).id)
+        if loaded and loaded.skipped:
             return VerifiedVolume(skipped=True)
         source = call.source
         with self.open_claim(call) as directory:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,12 +13,15 @@ from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProviderVolume
 from drkit.sources.objects.restore.suspend_workloads import find_database_clients, find_database_references
 from drkit.sources.volumes.volume_claims import NetworkVolume
+from drkit.sources.volumes.volume_steps import LoadVolume, VerifyVolume
 from drkit.steps.executor import ready_steps
 from drkit.steps.step import RestorePlan
+from drkit.steps.step_results import StepResult
 from drkit.target.infrastructure import resources_for_plan
+from tests.support import builders
 from tests.support.builders import source
 from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore
-from tests.support.restore.step_runner import ETCD, MANIFESTS
+from tests.support.restore.step_runner import ETCD, MANIFESTS, StepRunner, make_plan
 
 HCLOUD = NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
 NFS = NetworkVolume(name="pv", claim="shop/data", dynamic=False)
@@ -152,3 +156,15 @@ def test_lost_claim_of_a_skipped_dump_counts_as_data_loss() -> None:
 
 def test_rehearsal_does_not_wait_for_a_server_that_gets_no_volume() -> None:
     assert DUMP not in before(plan(NFS, expires=TOMORROW))
+
+
+def test_volume_is_verified_even_if_fencing_was_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    load = LoadVolume(claim=Ref("shop", "files"), source="volumes/shop/files")
+    verify = VerifyVolume(claim=load.claim, source=load.source, needs=(load.id, "fence"))
+    runner = StepRunner(make_plan(load, verify), [builders.source(load.source)])
+    monkeypatch.setattr(VerifyVolume, "open_claim", Mock(side_effect=RuntimeError("opened")))
+    runner.results.update({"fence": StepResult(skipped=True), load.id: StepResult()})
+    with pytest.raises(RuntimeError, match="opened"):
+        runner.run(verify)
+    runner.results[load.id] = StepResult(skipped=True)
+    assert runner.run(verify).skipped
