@@ -16,18 +16,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty, VaultUnreachable, VerificationFailed
+from drkit.common.errors import (
+    ConfigurationError,
+    DrkitError,
+    PreflightFailed,
+    TargetNotEmpty,
+    VaultUnreachable,
+    VerificationFailed,
+)
 from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_plan
 from drkit.sources.commands.dump_step import LoadedDump
+from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects
+from drkit.sources.objects.restore.object_steps import ApplyManifests
 from drkit.sources.postgres.restore import database_plan, database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
-from drkit.steps.step import RestorePlan
+from drkit.steps.step import RestorePlan, Step
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -288,3 +297,9 @@ def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: py
     with pytest.raises(PreflightFailed):
         StepRunner(plan, [source("database/a")], config=backups.config).run("create")
     assert not check.call_args.kwargs["accept_incomplete"]
+
+
+@pytest.mark.parametrize("step", [ApplyManifests(), RemoveStaleObjects()])
+def test_missing_connection_string_stops_a_rebuild_in_the_preflight(step: Step) -> None:
+    with pytest.raises(ConfigurationError, match="DSN"):
+        StepRunner(make_plan(step, target="spare"), config=_planning().config).preflight()

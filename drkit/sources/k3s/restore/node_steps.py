@@ -153,6 +153,10 @@ class RemoveStaleObjects(Step):
     title = "remove stale nodes, node passwords, leases, volume attachments and bound pods; suspend workloads"
     category = StepCategory.CLUSTER
 
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        pending_hosts(context)  # reads the target's connection strings
+
     def run(self, call: StepCall) -> None:
         context = call.context
         if call.is_retry:  # k3s is not enabled yet, so it is down if the server has rebooted

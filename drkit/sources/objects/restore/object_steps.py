@@ -88,6 +88,10 @@ class ApplyManifests(_ApplyStep):
 
     title = "apply the manifests, workloads suspended"
 
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        pending_hosts(context)  # reads the target's connection strings
+
     def run(self, call: StepCall) -> AppliedObjects:
         context = call.context
         _claim_cluster(admin_api(call), context.restore_id)
