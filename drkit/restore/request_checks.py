@@ -7,7 +7,6 @@ import difflib
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError, UsageError
-from drkit.providers.resource_planner import EXAMPLE_SERVER
 from drkit.sources.kinds import find_kind
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
 
@@ -53,6 +52,8 @@ def get_target(config: Config, to: str) -> Target:
     """
     target = config.targets.get(to)
     if target is None:
+        from drkit.providers.resource_planner import EXAMPLE_SERVER  # noqa: PLC0415 - slow to import
+
         if similar := difflib.get_close_matches(to, list(config.targets), n=1, cutoff=0.8):
             raise ConfigurationError(f"targets: there is no target {to}", f"did you mean --to {similar[0]}?")
         configured = ", ".join(config.targets) or "none"

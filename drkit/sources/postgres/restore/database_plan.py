@@ -15,12 +15,10 @@ from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.progress import Task
 from drkit.common.values import Ref
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.restore.object_steps import RestoreOwners
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore import single_table
-from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.postgres.restore.database_steps import (
     AnalyzeDatabase,
     CreateDatabase,
@@ -107,6 +105,8 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
     for cluster, databases in clusters.items():
         _plan_cnpg_cluster(draft, cluster, databases)
     if clusters and draft.mode is RestoreMode.ETCD:
+        from drkit.sources.objects.restore.object_steps import RestoreOwners  # noqa: PLC0415 - slow to import
+
         draft.add(RestorePhase.OWNERS, RestoreOwners())
     if not draft.request.only and "manifests" in draft.sources:
         _warn_of_empty_clusters(draft, len(clusters))
@@ -118,6 +118,8 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
     roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
     after = []
     if draft.mode.is_rebuild:
+        from drkit.sources.postgres.restore.cnpg_step import RecreateCluster  # noqa: PLC0415 - slow to import
+
         draft.pending.clusters.append(cluster)
         after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
     if roles:
