@@ -284,6 +284,7 @@ class StepCall:
         self.record(StepMessage(step=self.step.id, message_type="warning", value=text))
 
     def note(self, text: str) -> None:
+        """Add a note to the report."""
         self.record(StepMessage(step=self.step.id, message_type="note", value=text))
 
     def reissue(self, text: str) -> None:

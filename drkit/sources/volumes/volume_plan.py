@@ -1,6 +1,7 @@
 """Planning the restore of volumes, and extracting their files.
 
-A claim that is filled or reattached becomes part of ``PendingData``. That is why its workloads are suspended.
+A claim that is filled or reattached becomes part of ``PendingData``. That is why a rebuild keeps its workloads
+suspended until the step ``ResumeWorkloads``.
 """
 
 from __future__ import annotations
