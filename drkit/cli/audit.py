@@ -47,7 +47,7 @@ def audit(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Find single points of failure and settings that prolong outages."""
+    """Find single points of failure and slow failover settings."""
     from drkit.audit import audit_report, run_audit
     from drkit.audit.rules.rule import RISKS
     from drkit.common.errors import UsageError

@@ -13,7 +13,7 @@ _COMMAND_START = r"""
                   |schedule|status|support-bundle|vault|verify|accept-loss|extract|rehearse|teardown)\b
       | (?:kubectl|hcloud|etcdctl|etcdutl|ssh-keygen|ssh-add|systemctl|journalctl|sudo|chmod|usermod|rm|mv|pipx)[ ]
       | (?:age|df|docker|ssh)[ ]- | export[ ]\w+=
-      | (?<=:[ ])drkit[ ]\w+[ ]\w+[ ]-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
+      | drkit[ ](?:\w+[ ]){1,2}-- | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
 """
 _UNBREAKABLE = re.compile(
     rf"""

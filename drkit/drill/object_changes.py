@@ -91,7 +91,7 @@ def _diff_view(name: str, old: WatchedView | None, new: WatchedView) -> Iterator
         case PodView():
             yield from _diff_pod(old if isinstance(old, PodView) else None, new)
         case PostgresView():
-            yield from _diff_postgres(old if isinstance(old, PostgresView) else PostgresView(), new)
+            yield from _diff_postgres(old if isinstance(old, PostgresView) else None, new)
         case TargetHealth():
             healthy = new.status == HEALTHY
             if old is None or (isinstance(old, TargetHealth) and (old.status == HEALTHY) != healthy):
@@ -155,14 +155,15 @@ def _pod_details(pod: PodView) -> dict[str, str]:
     return {key: value for key, value in details.items() if value}
 
 
-def _diff_postgres(old: PostgresView, new: PostgresView) -> Iterator[ClusterChange]:
-    if new.target_primary not in {old.target_primary, new.current_primary}:
+def _diff_postgres(old: PostgresView | None, new: PostgresView) -> Iterator[ClusterChange]:
+    old_primary, old_target = (old.current_primary, old.target_primary) if old else ("", "")
+    if new.target_primary not in {old_target, new.current_primary}:
         details = {"from": new.current_primary, "to": new.target_primary, "phase": new.phase}
         yield ClusterChange(record.FAILING_OVER, str(new.ref), details, new.target_primary_since)
-    if new.current_primary != old.current_primary:
-        details = {"from": old.current_primary, "to": new.current_primary, "phase": new.phase}
+    if new.current_primary != old_primary:
+        details = {"from": old_primary, "to": new.current_primary, "phase": new.phase}
         yield ClusterChange(record.NEW_PRIMARY, str(new.ref), details, new.current_primary_since)
-    if (new.phase, new.readiness) != (old.phase, old.readiness):
+    if old is None or (new.phase, new.readiness) != (old.phase, old.readiness):
         yield ClusterChange(record.CLUSTER_PHASE, str(new.ref), {"phase": new.phase, "ready": new.readiness})
 
 

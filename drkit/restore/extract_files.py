@@ -15,7 +15,7 @@ from drkit.common.values import Value
 from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
 from drkit.restore.planner import planned_sources, recovery_plan
 from drkit.restore.request_checks import check_options, get_target
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import find_kind, kind_of
 from drkit.steps.extraction import ExtractCall, archive_file_name
 from drkit.steps.request import RestoreRequest, TableRequest
 from drkit.steps.restorer import RestoredTable, TableRestorer
@@ -59,6 +59,9 @@ def restore_table(site: Site, request: RestoreRequest, table: TableRequest, repo
     """Restore one table beside the live one: in the request's target or, without one, where it was backed up."""
     if request.target:
         get_target(site.config, request.target)
+    for kind in map(find_kind, request.only):
+        if isinstance(kind.restorer, TableRestorer):
+            kind.restorer.check_table_names(table)
     with ExitStack() as stack:
         backups = _open_newest_state(site, request, reporter, stack)
         selection = backups.select(request, request.only, with_removed=True)

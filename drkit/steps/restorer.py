@@ -87,5 +87,9 @@ class TableRestorer(Restorer, ABC):
     """The restorer of a kind from which single tables can be restored."""
 
     @abstractmethod
+    def check_table_names(self, table: TableRequest) -> None:
+        """Raise ``UsageError`` for a name that is malformed, before a long recovery starts."""
+
+    @abstractmethod
     def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
         """Restore a table beside the live one: in the target or, without one, where it was backed up."""

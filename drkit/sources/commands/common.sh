@@ -1,6 +1,7 @@
 # Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $dump).
 # probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
 # replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
+# By default, save is backup and revert is restore.
 set -ef
 work=
 undo() { :; }

@@ -40,7 +40,6 @@ OPERATOR = "cnpg-controller-manager"
 SERVER, AGENT = "Node k3s-mgr", "Node k3s-w1"
 APP, DNS = "Deployment docfast/docfast", "Deployment kube-system/coredns"
 LB, DB, POOLER = "load balancer k3s-lb", "Cluster postgres/main-db", "Pooler postgres/main-db-pooler"
-THREE = ("k3s-mgr", "k3s-s1", "k3s-s2")
 GB = 1024**3
 REPLICA_DRIFT = ObjectChange("apps/deployments", "a", "b", CHANGED, (FieldChange("spec.replicas", CHANGED, "1", "3"),))
 CERTIFICATE = "k3s-mgr: tls/etcd/client.crt"

@@ -186,3 +186,13 @@ def test_lab_names_the_missing_docker_package(command: str) -> None:
     result = subprocess.run([sys.executable, "-c", script, "lab", command], capture_output=True, text=True, check=False)
     assert result.returncode == 16
     assert "needs the Python package docker" in result.stderr
+
+
+def test_malformed_table_name_is_refused_before_a_vault_is_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("BORG", "correct horse battery staple")
+    Path("drkit.yaml").write_text("vaults: {databases: {url: missing, passphrase: {env: BORG}}}")
+    result = CliRunner().invoke(app, "restore-table --only database/shop --table a.b.c --as d")
+    assert (result.exit_code, "each need a table name" in result.stderr) == (2, True)

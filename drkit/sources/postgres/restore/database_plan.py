@@ -57,6 +57,9 @@ class DatabaseRestorer(TableRestorer):
                 _add_database(draft, source, name, None, roles)
             _warn_of_owner_code(draft, external)
 
+    def check_table_names(self, table: TableRequest) -> None:
+        single_table.table_names(table)
+
     def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
         entry, destination = context.sources[source], _find_table_destination(context, source)
         origin = DumpOrigin(context.vaults[entry.vault], context.config.staging or Path(gettempdir()), task)
