@@ -95,7 +95,7 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--quick", action="store_true", help="check that the benchmark works: little data, no lab")
     parser.add_argument("--only", action="append", choices=PARTS, help="run only this benchmark; may be repeated")
-    parser.add_argument("--baseline", type=Path, metavar="DRKIT", help="compare backups with this drkit executable")
+    parser.add_argument("--baseline", type=Path, metavar="DRKIT", help="compare backups and restores with this drkit")
     return parser.parse_args()
 
 
@@ -105,6 +105,9 @@ def _run_benchmarks(
     """Run the selected benchmarks, continuing after a failure, and return the errors by benchmark."""
 
     def restore() -> None:
+        if baseline is not None:
+            database_restore.compare_versions(testbed, results, scale.rounds, baseline)
+            return
         database_restore.measure(testbed, results, scale.rounds)
         point_in_time.measure_restore(testbed, results, scale.rounds)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.figures import Figure, Results
@@ -18,6 +20,7 @@ FROM_FILE, FROM_FILE_ANALYZED = "pg_restore --jobs 2 from a file", "pg_restore -
 FROM_VAULT = "borg extract | pg_restore"
 BORGMATIC = "borgmatic restore"
 _TARGET = 1.1
+_BASELINE = "baseline"
 _DATABASE = DATABASES[0]
 
 
@@ -32,23 +35,42 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
         tool.backup()
     dump_to_file(testbed, _DATABASE, dump)
     methods: dict[str, Callable[[], list[Pipeline]]] = {
-        "drkit": lambda: [(drkit.program("restore", "--to", SPARE, "--only", f"database/{_DATABASE}", "--json"),)],
+        "drkit": lambda: _with_drkit(drkit),
         FROM_FILE: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),)],
         FROM_VAULT: lambda: [_from_vault(testbed, drkit)],
         FROM_FILE_ANALYZED: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),), (_analyze(testbed),)],
         BORGMATIC: lambda: [(borgmatic.restore(_DATABASE),)],
     }
+    _measure_in_turns(testbed, results, rounds, methods)
+    dump.unlink()
+
+
+def compare_versions(testbed: Testbed, results: Results, rounds: int, baseline: Path) -> None:
+    """Measure drkit against another drkit executable. Each restores its own backup."""
+    tools = [Drkit(testbed), Drkit(testbed, _BASELINE, baseline.absolute())]
+    for tool in tools:
+        tool.reset()
+        tool.backup()
+    _measure_in_turns(testbed, results, rounds, {tool.name: partial(_with_drkit, tool) for tool in tools})
+
+
+def _with_drkit(tool: Drkit) -> list[Pipeline]:
+    return [(tool.program("restore", "--to", SPARE, "--only", f"database/{_DATABASE}", "--json"),)]
+
+
+def _measure_in_turns(
+    testbed: Testbed, results: Results, rounds: int, methods: Mapping[str, Callable[[], list[Pipeline]]]
+) -> None:
     order = list(methods)
     for number in range(1, rounds + 1):
         print(f"restore, round {number} of {rounds}", flush=True)
         for method in order:
             _measure_restore(testbed, results, method, methods[method]())
         order.reverse()  # a run is affected by the memory and disk state that the previous one leaves
-    dump.unlink()
 
 
 def _measure_restore(testbed: Testbed, results: Results, method: str, jobs: Sequence[Pipeline]) -> None:
-    if method == "drkit":
+    if method in {"drkit", _BASELINE}:
         testbed.drop(SPARE)  # drkit creates the database itself
     elif method == BORGMATIC:
         testbed.recreate(_DATABASE)  # borgmatic restores into the original database
@@ -87,7 +109,7 @@ def _check_row_count(testbed: Testbed, database: str) -> None:
 def figures(results: Results) -> Sequence[Figure]:
     """Return the time ratios and the durations."""
     summary = results.ratio(RESTORE, "drkit", FROM_FILE, title=f"restore: drkit / {FROM_FILE}", target=_TARGET)
-    for against in (FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
+    for against in (FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC, _BASELINE):
         summary += results.ratio(RESTORE, "drkit", against, title=f"restore: drkit / {against}")
     for method in ("drkit", FROM_FILE, FROM_FILE_ANALYZED, FROM_VAULT, BORGMATIC):
         summary += results.times(RESTORE, method, title=f"restore: {method}")
