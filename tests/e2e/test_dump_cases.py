@@ -339,7 +339,9 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 
 
 @both_routes
-@pytest.mark.parametrize("limit", ["client.sql_session.MAX_OUTPUT_BYTES", "dump_format._MAX_TOC_BYTES"])
+@pytest.mark.parametrize(
+    "limit", ["cluster.sql.sql_session.MAX_OUTPUT_BYTES", "sources.postgres.dump_format._MAX_TOC_BYTES"]
+)
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
     new_server: CaseServer,
@@ -351,7 +353,7 @@ def test_errors_and_toc_are_bounded(
     old_server.create(f"create domain pg_catalog.odd as text; create view long as select '{'x' * 500_000}'::odd")
     backup = back_up(old_server.access(), tmp_path)
     new_server.clear()
-    monkeypatch.setattr(f"drkit.sources.postgres.{limit}", 200_000)
+    monkeypatch.setattr(f"drkit.{limit}", 200_000)
     with pytest.raises(RestoreFailed, match="more than 200000 bytes"):
         backup.restore(new_server.access(route))
 
