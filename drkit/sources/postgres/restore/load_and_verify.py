@@ -172,10 +172,10 @@ def create_database(database: TargetDatabase) -> list[str]:
 
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
-    name, encoding = staging_name(server.database), database.source.details["encoding"]
+    name, encoding = staging_name(server.database), database.details.encoding
     # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
     limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
-    create = system_catalog.create_database_statement(name, encoding, database.source.details["properties"])
+    create = system_catalog.create_database_statement(name, encoding, database.details.properties)
     try:
         session.execute(create + limit)
     except StatementFailed as error:
@@ -228,7 +228,7 @@ def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> li
 
 
 def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resumed: bool) -> list[str]:
-    original, name = database.source.details["properties"], server.database
+    original, name = database.details.properties, server.database
     with database_session(server) as session, maintenance_session(server) as maintenance:
         current = system_catalog.read_properties(session)
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
@@ -420,7 +420,7 @@ def analyze_database(database: TargetDatabase) -> list[str]:
             warnings = []
             for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
                 # ANALYZE evaluates the expressions of indexes and statistics.
-                settings = owner_settings(DumpDetails.of(database.source), owner=owner, schema=schema)
+                settings = owner_settings(database.details, owner=owner, schema=schema)
                 session.execute(set_statement(settings, local=False))
                 if try_statement(session, f"analyze {', '.join(tables)}"):
                     reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
@@ -443,8 +443,8 @@ def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None 
     def step(server: DatabaseServer, _: int) -> list[str]:
         restored = _staging_or_final(server)
         with database_session(restored) as session:
-            mismatches = fingerprints.compare_restored(session, DumpDetails.of(database.source), missing)
-            warnings = fingerprints.compare_computed(session, DumpDetails.of(database.source))
+            mismatches = fingerprints.compare_restored(session, database.details, missing)
+            warnings = fingerprints.compare_computed(session, database.details)
             if not mismatches:
                 mark_verified(session, server)
                 wait_for_replicas(session)

@@ -70,13 +70,13 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
     with database_session(server) as session:
         if taken := fetch_one(session, find_new)[0]:
             raise TargetNotEmpty(f"{server.display_name} already has {taken}", "choose another name with --as")
-        program = server.pg_restore(max(server_major(session), client_major(DumpDetails.of(source))))
+        program = server.pg_restore(max(server_major(session), client_major(database.details)))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             toc = dump.toc
             table = next(entry for entry in toc.entries if entry.kind == "TABLE" and toc.name(entry) == old)
-            settings = owner_settings(DumpDetails.of(source), owner=toc.text(table.owner), schema=old[0])
-            if "lc_monetary" in source.details["session"]:
-                settings["lc_monetary"] = source.details["session"]["lc_monetary"]
+            settings = owner_settings(database.details, owner=toc.text(table.owner), schema=old[0])
+            if "lc_monetary" in database.details.session:
+                settings["lc_monetary"] = database.details.session["lc_monetary"]
             data = [  # the definition is a comment, which a table's name can end if pg_dump is older than August 2025
                 replace(entry, definition=b"", copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
                 for entry in toc.entries
@@ -104,7 +104,7 @@ def _quote(name: Sequence[str]) -> str:
 
 def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, ...], int]:
     """Return the recorded row count of the table, or of each of its partitions."""
-    tables = source.details["fingerprint"]["tables"]
+    tables = DumpDetails.of(source).tables
     counts = {
         split_identifiers(key): table["rows"]
         for key, table in tables.items()

@@ -61,9 +61,13 @@ class TargetDatabase:
     source: SourceEntry
 
     @property
+    def details(self) -> DumpDetails:
+        return DumpDetails.of(self.source)
+
+    @property
     def major(self) -> int:
         """The major version of the server that was dumped."""
-        return major_version(self.source.details["versions"]["postgresql"])
+        return major_version(self.details.versions.postgresql)
 
 
 def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_incomplete: bool = False) -> None:
@@ -124,14 +128,12 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
             f"{server.display_name} is PostgreSQL {major}, the dump is from {database.major}",
             f"restore into PostgreSQL {database.major} or newer",
         )
-    details = database.source.details
-    server.check_can_load(
-        max(major, client_major(DumpDetails.model_validate(details))), details["dump_format"], details.get("disk_bytes")
-    )
+    details = database.details
+    server.check_can_load(max(major, client_major(details)), details.dump_format, details.disk_bytes)
 
 
 def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    if missing := extensions.list_missing(session, DumpDetails.of(database.source)):
+    if missing := extensions.list_missing(session, database.details):
         raise PreflightFailed(
             f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
             "install their packages on that server; or restore all other tables with --accept-data-loss",
@@ -164,7 +166,7 @@ def require_empty(session: SqlSession, server: DatabaseServer) -> None:
 
 def _check_encoding(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     actual = str(fetch_one(session, "select pg_catalog.getdatabaseencoding()")[0])
-    expected = database.source.details["encoding"]
+    expected = database.details.encoding
     if actual not in (expected, "UTF8"):
         raise PreflightFailed(
             f"{server.display_name} has the encoding {actual}, the dump is in {expected}",
