@@ -13,7 +13,7 @@ from typing import Generic, Protocol, TypeVar
 
 from drkit_lab.demo.terminal import Terminal
 
-REPORT_DIRECTORY = Path(__file__).resolve().parents[3] / "build"
+REPORT_DIRECTORY = Path.cwd() / "build"
 """HTML reports stay here after the cleanup. Git ignores the directory."""
 UNFINISHED = "did not finish"
 
