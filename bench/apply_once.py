@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.sources.objects import read_export
+from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.object_selection import spool_objects
 
@@ -17,7 +17,7 @@ from drkit.sources.objects.restore.object_selection import spool_objects
 def main() -> None:
     """Apply the objects and print their number."""
     api = connect(load_kubeconfig(Path(sys.argv[1])), BULK_LIMITS)
-    details = json.loads(Path(sys.argv[3]).read_text(encoding="utf-8"))
+    details = ExportDetails.model_validate_json(Path(sys.argv[3]).read_text(encoding="utf-8"))
     with (
         Path(sys.argv[2]).open("rb") as archive,
         spool_objects(read_export.read_raw_objects(archive.read, details)) as objects,
