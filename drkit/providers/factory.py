@@ -24,14 +24,12 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     target = config.targets[name]
     if plugin := find_plugin(target.provider):
         return plugin.create_provider(config.cluster.name, reporter)
-    match target.provider:
-        case "hetzner":
-            from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
+    if target.provider == "hetzner":
+        from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
-            return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
-        case _:
-            machines = [*target.servers, *target.agents]
-            return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
+        return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
+    machines = [*target.servers, *target.agents]
+    return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
 
 
 def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]:
@@ -63,10 +61,8 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
     """
     if plugin := find_plugin(spec.provider):
         return plugin.create_power_control(spec.arguments["cluster"])
-    match spec.provider:
-        case "hetzner":
-            from drkit.providers.hetzner.hetzner_power import HetznerPower  # noqa: PLC0415 - slow to import
+    if spec.provider == "hetzner":
+        from drkit.providers.hetzner.hetzner_power import HetznerPower  # noqa: PLC0415 - slow to import
 
-            return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
-        case _:
-            raise ProviderFailed(f"unknown provider {spec.provider}")
+        return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
+    raise ProviderFailed(f"unknown provider {spec.provider}")

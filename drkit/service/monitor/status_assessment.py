@@ -21,6 +21,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import WAL
 from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.text_format import format_age
+from drkit.common.values import Ref
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.providers.hetzner.storage_box import FULL_HINT
 from drkit.service.monitor.cluster_status import (
@@ -194,7 +195,7 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
     for notice in shrinkage_findings(facts.shrinkage):
         yield notice.replace(severity=Severity.ERROR)
     for volume in facts.status.volumes:
-        name = f"{volume.namespace}/{volume.claim}"
+        name = Ref(volume.namespace, volume.claim)
         text = f"the volume {volume} is not backed up"
         yield _risk(f"volume/{name}", text, "add the claim under volumes in drkit.yaml")
 

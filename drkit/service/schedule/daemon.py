@@ -53,6 +53,7 @@ class Daemon:
         ):
             for runner in self._runners:
                 runner.recover()
+            self._scheduler.start()
             with ThreadPoolExecutor(1, "scheduler") as pool:  # a signal interrupts only the main thread
                 try:
                     pool.submit(self._tick_until_stopped)
@@ -72,7 +73,6 @@ class Daemon:
                 self._scheduler.add_job(runner.fire, id=runner.job.name, replace_existing=True, misfire_grace_time=None)
 
     def _tick_until_stopped(self) -> None:
-        self._scheduler.start()
         while not self._context.stopping.is_set():
             try:
                 self.start_due_jobs()
