@@ -73,10 +73,10 @@ class LocalSite:
         """The vault's directory on the Storage Box. drkit reaches it only over SSH."""
         return self.box.storage / "vault"
 
-    def configure(self, name: str, url: str) -> str:
-        """Write a configuration for the vault at ``url`` and return its text."""
+    def configure(self, url: str) -> str:
+        """Write ``drkit.yaml`` for the vault at ``url`` and return its text."""
         text = _CONFIGURATION.format(url=url)
-        (self.directory / name).write_text(text, encoding="utf-8")
+        (self.directory / "drkit.yaml").write_text(text, encoding="utf-8")
         return text
 
     def drkit(self, *arguments: str) -> int:

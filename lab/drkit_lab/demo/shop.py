@@ -41,7 +41,7 @@ def set_up(demo: ShopDemo) -> None:
         terminal.line(f"  partitions, large objects, policies, odd names; extensions: {extensions}")
         terminal.line(f"sshd on 127.0.0.1:{site.box.port}: one key, a forced `borg serve`, no shell")
         terminal.line("drkit.yaml:")
-        terminal.listing(site.configure("drkit.yaml", site.box.url(site.repository.name)))
+        terminal.listing(site.configure(site.box.url(site.repository.name)))
         step.result = f"{demo.shop.rows:,} rows, {demo.shop.size / 1e6:.0f} MB in two databases"
 
 
@@ -141,15 +141,15 @@ def corrupt(demo: ShopDemo) -> None:
     with demo.step("Detect a corrupted backup") as step:
         copy = demo.site.directory / "copy"
         shutil.copytree(demo.site.repository, copy)
-        demo.site.configure("copy.yaml", str(copy))
-        demo.terminal.line("an intact copy of the vault:")
-        demo.drkit("verify", "--config", "copy.yaml")
+        demo.site.configure(str(copy))  # a second file could not use the same name
+        demo.terminal.line("with drkit.yaml pointing to an intact copy of the vault:")
+        demo.drkit("verify")
         file, position = _flip_byte(copy)
         demo.terminal.line()
         demo.terminal.line(
             f"and with one byte changed: {file.relative_to(copy)}, byte {position:,} of {file.stat().st_size:,}", "red"
         )
-        demo.drkit("verify", "--config", "copy.yaml", expected=_VERIFICATION_FAILED)
+        demo.drkit("verify", expected=_VERIFICATION_FAILED)
         step.result = f"one byte of {_size(copy) / 1e6:.0f} MB changed: detected, exit code {_VERIFICATION_FAILED}"
 
 
