@@ -171,7 +171,7 @@ def test_server_that_never_boots_is_named_and_resume_waits_again(owner: Owner) -
     status, output = owner.finish(child)
     name = f"server-1-r{naming.short_id(restore_id(owner))}"
     assert status != 0
-    assert f"{name} exists, but SSH login did not succeed within {BOOT_SECONDS} s" in output
+    assert f"{BOOT_SECONDS} s waiting for the server to boot: {name} exists, but SSH login did not succeed" in output
     assert owner.has_reached("server agent-1", "done")
     running_lab.power_on(dead)
     status, output = owner.finish()
