@@ -130,7 +130,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
         while True:
             process.pause(interval)
             try:
-                assessment, _ = read_status(site, reporter())
+                assessment, _ = read_status(site, progress)
             except DrkitError as error:
                 progress.warn(error.message)
 
@@ -155,7 +155,7 @@ def notify(
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(site.config, SystemClock(), progress)
-        message = notifier.send_test() if test else notifier.notify_status(read_status(site, reporter())[0])
+        message = notifier.send_test() if test else notifier.notify_status(read_status(site, progress)[0])
     if as_json:
         show_json({"sent": message})
         return

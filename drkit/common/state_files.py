@@ -31,15 +31,14 @@ class StateFile(Generic[T]):
     def read(self) -> T:
         """Return the stored value, or the default if the file is missing, unreadable or has another format."""
         try:
-            value: T = from_document(self.declared, json.loads(self.path.read_bytes()))
+            return self._load()
         except (OSError, ValueError):
             return self.default
-        return value
 
     def is_unreadable(self) -> bool:
         """Return whether ``read`` gives the default although the file exists."""
         try:
-            from_document(self.declared, json.loads(self.path.read_bytes()))
+            self._load()
         except (OSError, ValueError) as error:
             return not isinstance(error, FileNotFoundError)
         return False
@@ -50,6 +49,10 @@ class StateFile(Generic[T]):
 
     def remove(self) -> None:
         self.path.unlink(missing_ok=True)
+
+    def _load(self) -> T:
+        value: T = from_document(self.declared, json.loads(self.path.read_bytes()))
+        return value
 
 
 @dataclass(frozen=True)

@@ -212,7 +212,7 @@ class JobStore:
 
     def _read(self, file: StateFile[JobRecord | None]) -> JobRecord | None:
         record = file.read()
-        if record is None and file.path.exists():
+        if record is None and file.is_unreadable():
             # Starting over loses the job's history but none of its future runs.
             self._log.emit(LogLevel.WARNING, f"{file.path} cannot be read: treating the job as new")
         return record
