@@ -21,7 +21,7 @@ from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.config.sections import CnpgDatabase, Server, Target
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.pages import render_page
-from drkit.common.values import Ref, Value
+from drkit.common.values import Value
 from drkit.sources.kinds import find_kind
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog, read_catalog
@@ -277,7 +277,7 @@ def _database_names(config: Config) -> Iterator[tuple[str, str]]:
     databases = [database for database in config.databases if isinstance(database, CnpgDatabase)]
     databases.sort(key=lambda database: database.cnpg != config.drills.database)  # prefer the database that drills use
     for database in databases[:1]:
-        namespace, name = Ref.parse(database.cnpg)
+        namespace, name = database.cluster
         yield "PostgreSQL's namespace", namespace
         yield "PostgreSQL cluster", name
         yield from (("database", name) for name in (database.databases or [])[:1])

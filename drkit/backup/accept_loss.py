@@ -20,7 +20,7 @@ from drkit.backup.survey_vaults import survey_vaults
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.findings import Finding
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.sources.kinds import continuous_archives
 from drkit.vault.points import signing
@@ -62,7 +62,7 @@ def list_losses(site: Site, names: Sequence[str], reporter: Reporter) -> LossRep
     return LossReport(accepted=False, losses=[loss.finding for loss in losses])
 
 
-def accept_losses(site: Site, names: Sequence[str], confirm: Callable[[str], None], reporter: Reporter) -> LossReport:
+def accept_losses(site: Site, names: Sequence[str], confirm: Confirm, reporter: Reporter) -> LossReport:
     """Accept the named losses, after the user has confirmed exactly these. Safe to repeat after an error.
 
     Raises:

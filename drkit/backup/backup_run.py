@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 
@@ -13,7 +13,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import BackupFailed, ConfigurationError, SourceFailed
 from drkit.common.findings import Finding
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.sources.kinds import KINDS, continuous_archives, discover_sources, kind_of
 from drkit.steps.continuous_archive import StreamBackup
@@ -52,7 +52,7 @@ class BackupReport(Value):
         return bool(self.incomplete_in) or any(stream.error for stream in self.continuous.values())
 
 
-def backup(site: Site, request: BackupRequest, confirm: Callable[[str], None], reporter: Reporter) -> BackupReport:
+def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Reporter) -> BackupReport:
     """Back up the requested sources. One that fails does not stop the others.
 
     Raises:

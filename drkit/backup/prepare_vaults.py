@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
@@ -18,7 +18,7 @@ from drkit.common import state
 from drkit.common.clock import Clock
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
 from drkit.vault.local_state import missing_repository_error, record_path
@@ -58,7 +58,7 @@ def last_source_names(vault: Vault, cluster: str) -> StateFile[list[str] | None]
     return StateFile(record_path(vault, cluster, "sources"), list[str], default=None)
 
 
-def forget_vault(site: Site, name: str, confirm: Callable[[str], None], reporter: Reporter) -> None:
+def forget_vault(site: Site, name: str, confirm: Confirm, reporter: Reporter) -> None:
     """Forget which repository and which recovery points were at a vault's address."""
     vault = site.vault(name)
     confirm(f"this machine will no longer notice that vault {name} was replaced or has lost recovery points")

@@ -6,14 +6,14 @@ attacker deleted, but the first write with full access removes them permanently.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
 from drkit.backup.survey_vaults import VaultSurvey, damage_error, survey_vaults
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.providers.hetzner import storage_box
 from drkit.sources.kinds import continuous_archives, expected_sources
@@ -77,7 +77,7 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
     return PruneReport(plan=plan, vaults=results)
 
 
-def drop_point(site: Site, name: str, confirm: Callable[[str], None], clock: Clock, reporter: Reporter) -> str:
+def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: Reporter) -> str:
     """Remove one point from all vaults, whether or not retention keeps it, and return its id.
 
     Raises:

@@ -118,7 +118,7 @@ def _find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
 
 def _select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
     if point:
-        selected = select_point(point, accept_incomplete=True)
+        selected = select_point(point, accept_data_loss=True)
     else:
         selected = select_newest(catalog.points, expected=expected_sources_if_any(site.config))
     for warning in selected.warnings:

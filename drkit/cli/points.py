@@ -217,7 +217,7 @@ def files(
     as_json: JsonOption = False,
 ) -> None:
     """List the files in the backup of a volume."""
-    from drkit.sources.volumes.list_files import list_files
+    from drkit.backup.list_files import list_files
     from drkit.vault.site import open_site
 
     listing = list_files(open_site(config_file), point, source, path, reporter())

@@ -232,7 +232,7 @@ def _parse_document(name: str, text: str) -> Mapping[str, Any]:
 
 def _identity(obj: Mapping[str, Any]) -> tuple[str, str, str, str]:
     metadata = fields.mapping(obj, "metadata")
-    group = str(obj.get("apiVersion", "")).rpartition("/")[0]
+    group = fields.api_group(obj)
     return group, str(obj.get("kind", "")), str(metadata.get("namespace", "")), str(metadata.get("name", ""))
 
 

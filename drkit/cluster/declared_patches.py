@@ -13,7 +13,7 @@ from pydantic import Field
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.cluster.kube import api_errors
+from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists
 from drkit.cluster.kube.object_diff import ADDED, ObjectChange, diff_objects
 from drkit.common import safe_yaml
@@ -198,7 +198,7 @@ def _resolve_patch(
     number: int, patch: ObjectPatch | ChartPatch, kinds: dict[tuple[str, str], Resource]
 ) -> ResolvedPatch:
     obj = _chart_config(patch) if isinstance(patch, ChartPatch) else patch.desired_object
-    kind = kinds.get((obj["apiVersion"].rpartition("/")[0], obj["kind"]))
+    kind = kinds.get((fields.api_group(obj), obj["kind"]))
     if kind is None:
         raise ConfigurationError(
             f"patches[{number}]: the cluster does not serve {obj['kind']} in {obj['apiVersion']}",

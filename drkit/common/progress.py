@@ -32,6 +32,10 @@ from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_json, printable_lines, wrap_text
 
+Confirm = Callable[[str], None]
+"""Receives the consequence of a destructive action, and raises unless the user confirms it."""
+
+
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 

@@ -67,7 +67,7 @@ class Backups:
         """
         catalog = self.catalog
         if request.point != LATEST:
-            return select_point(catalog.find(request.point), only=only, accept_incomplete=request.accept_data_loss)
+            return select_point(catalog.find(request.point), only=only, accept_data_loss=request.accept_data_loss)
         if not catalog.points:
             catalog.find(LATEST)  # raises the error that explains the empty catalog
         expected = None if with_removed else expected_sources_if_any(self.config)

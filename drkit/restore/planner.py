@@ -165,7 +165,7 @@ def _available_sources(
         point = backups.catalog.find(request.point)
         # Only the full descriptor shows which of these belong to a requested source, so all must be complete.
         if needed := [source.name for source in point.sources if source.kind in needed_kinds]:
-            select_point(point, only=needed, accept_incomplete=False)
+            select_point(point, only=needed, accept_data_loss=False)
         everything = RecoverySet(tuple(SelectedSource(source, point) for source in point.complete_sources))
     if mode.is_rebuild:
         aligned = [name for name, kind in KINDS.items() if kind.restorer.describes_cluster]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed
 from drkit.common.findings import Finding
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.open_backups import Backups, open_backups
@@ -23,9 +23,6 @@ from drkit.steps.step import RestorePlan
 from drkit.steps.target_lock import running_restores
 from drkit.target.infrastructure import desired_resources
 from drkit.vault.site import Site
-
-Confirm = Callable[[str], None]
-"""Receives the consequence of a destructive action, and raises unless the user confirms it."""
 
 
 def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:

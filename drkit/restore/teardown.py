@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
-from drkit.common.progress import Reporter
+from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.providers import factory, naming
 from drkit.providers.provider import Provider, ResourceResult
@@ -34,7 +34,7 @@ class DestroyedRestore(Value):
     resources: tuple[ResourceResult, ...]
 
 
-def tear_down(site: Site, target: str, confirm: Callable[[str], None], reporter: Reporter) -> DestroyedRestore:
+def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> DestroyedRestore:
     """Delete what the last restore to a target created, and revert its changes to other resources. Idempotent.
 
     Raises:

@@ -37,7 +37,7 @@ from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
 from drkit.providers.hetzner import project
-from drkit.sources.postgres import cnpg_databases
+from drkit.sources.kinds import KINDS
 
 T = TypeVar("T")
 
@@ -261,8 +261,7 @@ def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[s
     """List a cluster's databases if its primary is available, without waiting for a failover."""
 
     def query() -> tuple[str, ...]:
-        primary = cnpg.current_primary(kube, cluster)
-        return () if isinstance(primary, str) else tuple(cnpg_databases.list_databases(kube, cluster))
+        return tuple(name for kind in KINDS.values() for name in kind.list_databases(kube, cluster))
 
     return search.attempt(f"databases of {cluster}", query, ())
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import queue
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from drkit.common.values import Timestamp, Value
 from drkit.steps.finding_log import FindingLog
@@ -40,6 +42,10 @@ class ContinuousArchive(Protocol):
         """Archive everything up to now, and return the outcome by server."""
         ...
 
+    def loops(self) -> Sequence[Callable[[], NoReturn]]:
+        """Return the work of ``drkit schedule archive``. Each loop gets a thread, and an error ends them all."""
+        ...
+
     def status(self, now: datetime) -> Sequence[ContinuousStatus]: ...
 
     def verify(self, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None: ...
@@ -55,3 +61,19 @@ class ContinuousArchive(Protocol):
     def accept(self, damage: Mapping[str, str]) -> None:
         """Stop reporting this damage on this machine."""
         ...
+
+
+def archive_forever(archives: Sequence[ContinuousArchive]) -> NoReturn:
+    """Run the loops of all archives until a signal arrives or one of them fails."""
+    failures: queue.Queue[BaseException] = queue.Queue()
+
+    def run(loop: Callable[[], NoReturn]) -> None:
+        try:
+            loop()
+        except BaseException as error:  # noqa: BLE001 - raised again by the main thread
+            failures.put(error)
+
+    for archive in archives:
+        for loop in archive.loops():
+            threading.Thread(target=run, args=(loop,), daemon=True).start()
+    raise failures.get()

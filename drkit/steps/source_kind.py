@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 from drkit.cluster.kube.api import KubeApi, KubeClient
 from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
+from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
-from drkit.common.values import Ref, Value
+from drkit.common.values import Ref, Timestamp, Value
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Details, Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -62,6 +63,15 @@ class PointDifference(Value):
     change: str = "changed"
     before: Any = None
     after: Any = None
+
+
+class ListedFile(Value):
+    """One entry of a source that consists of files. ``mode`` is as in ``ls -l``."""
+
+    mode: str
+    size: int
+    modified: Timestamp
+    path: str
 
 
 @dataclass(frozen=True)
@@ -164,7 +174,11 @@ class SourceKind(Generic[D]):
         """Return the steps that recover a newer state than the recovery points have."""
         return ()
 
-    # Audit and runbooks
+    # Setup, audit and runbooks
+
+    def list_databases(self, api: KubeClient, cluster: Ref) -> Iterable[str]:
+        """Return the databases that the kind would back up in a CloudNativePG cluster, without waiting for it."""
+        return ()
 
     def suggest_dump(self, workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
         """Suggest a source for a database in the workload that none of the named ``sources`` dumps."""
@@ -187,6 +201,10 @@ class SourceKind(Generic[D]):
     def describe(self, entry: SourceEntry) -> Iterable[str]:
         """Return lines about the content, for ``drkit points show``."""
         return ()
+
+    def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
+        """Return the files at or below the paths, for ``drkit points files``."""
+        raise UsageError(f"{entry.name} has no list of files", "name a volume; drkit points show lists the sources")
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         """Compare the details of two complete backups of a source."""

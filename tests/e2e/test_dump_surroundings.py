@@ -172,7 +172,7 @@ def test_missing_extension_stops_the_restore_only_if_tables_need_it(
     with pytest.raises(PreflightFailed, match="which tables need") as stopped:
         needed.restore(target.access())
     assert "--accept-data-loss" in stopped.value.hint
-    assert needed.restore(target.access(), accept_incomplete=True).missing == {"public.coded": 0}
+    assert needed.restore(target.access(), accept_data_loss=True).missing == {"public.coded": 0}
     assert target.sql("table item") == [(2,)]
 
 

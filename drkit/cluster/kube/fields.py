@@ -69,6 +69,11 @@ def has_condition(obj: Any, kind: str) -> bool:
     return condition(obj, kind).get("status") == "True"
 
 
+def api_group(obj: Any) -> str:
+    """Return the API group of an object or of a reference to one. The core group is empty."""
+    return text(obj, "apiVersion").rpartition("/")[0]
+
+
 def name(obj: Object) -> str:
     """Return ``metadata.name``."""
     return text(obj, "metadata", "name")

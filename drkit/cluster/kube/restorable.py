@@ -128,7 +128,7 @@ def _skip_dependent(obj: Object, kind: Resource) -> str:
     for owner in fields.items(obj, "metadata", "ownerReferences"):
         if fields.at(owner, "controller") is not True:
             continue
-        group, owner_kind = fields.text(owner, "apiVersion").rpartition("/")[0], fields.text(owner, "kind")
+        group, owner_kind = fields.api_group(owner), fields.text(owner, "kind")
         if not group and owner_kind in {"Pod", "Node"} and _is_machine_state(obj, owner):
             return SkipRule.NODE_STATE
         if (owner_kind, kind.kind) == ("PersistentVolumeClaim", "Pod"):  # it only mounts the volume for a backup
@@ -155,7 +155,7 @@ def _is_machine_state(obj: Object, owner: Object) -> bool:
 def has_unknown_operator(obj: Object) -> bool:
     """Return whether a custom resource owns the object, and its operator is not known to recreate dependents."""
     owners = fields.items(obj, "metadata", "ownerReferences")
-    groups = {fields.text(owner, "apiVersion").rpartition("/")[0] for owner in owners}
+    groups = {fields.api_group(owner) for owner in owners}
     return any("." in group for group in groups - _REBUILDING_OPERATORS)
 
 

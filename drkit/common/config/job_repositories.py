@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, CnpgDatabase, Database
-from drkit.common.values import Ref
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,7 +21,7 @@ def group_databases(config: Config) -> list[DatabaseGroup]:
     """Group the databases by namespace, external ones last."""
     by_namespace: dict[str, list[Database]] = {}
     for database in config.databases:
-        namespace = Ref.parse(database.cnpg).namespace if isinstance(database, CnpgDatabase) else ""
+        namespace = database.cluster.namespace if isinstance(database, CnpgDatabase) else ""
         by_namespace.setdefault(namespace, []).append(database)
     return [
         DatabaseGroup(

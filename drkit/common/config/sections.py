@@ -10,6 +10,7 @@ from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_val
 
 from drkit.common.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
 from drkit.common.config.time_formats import Cron, DayHours, Seconds
+from drkit.common.values import Ref
 
 CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
@@ -202,6 +203,10 @@ class CnpgDatabase(Model):
     vaults: VaultNames = [DATABASES]
     """The vaults that each store a copy of the dumps."""
 
+    @property
+    def cluster(self) -> Ref:
+        return Ref.parse(self.cnpg)
+
 
 class DsnDatabase(Model):
     """A PostgreSQL database reached by connection string."""
@@ -296,7 +301,7 @@ class CommandSourceConfig(Model):
 
     @property
     def namespace(self) -> str:
-        return self.workload.partition("/")[0]
+        return Ref.parse(self.workload).namespace
 
     @property
     def source(self) -> str:

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from drkit.cluster.kube.api import DRKIT_LABELS
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase, SshConfig
+from drkit.common.values import Ref
 from drkit.service.cronjobs.cronjob_config import CONFIG_DIR, SECRETS_DIR
 from drkit.service.cronjobs.cronjob_plan import (
     DATABASES,
@@ -245,7 +246,7 @@ def source_roles(config: Config, job: CronJobSpec) -> list[dict[str, Any]]:
     if job.component != EVERYTHING:
         return []
     commands = {entry.namespace for entry in config.command_sources}
-    volumes = {entry.namespace or str(entry.claim).partition("/")[0] for entry in config.volumes}
+    volumes = {entry.namespace or Ref.parse(entry.claim or "").namespace for entry in config.volumes}
     roles = []
     for namespace in sorted(commands | volumes):
         rules = [rule for rule, names in ((_EXEC_RULE, commands), (_MOUNT_RULE, volumes)) if namespace in names]

@@ -86,7 +86,7 @@ class CronJobSpec:
     @property
     def database_namespaces(self) -> list[str]:
         """The namespaces in which the job needs a Role."""
-        return sorted({database.cnpg.partition("/")[0] for database in self.cnpg_databases})
+        return sorted({database.cluster.namespace for database in self.cnpg_databases})
 
     @property
     def cnpg_databases(self) -> tuple[CnpgDatabase, ...]:
@@ -158,7 +158,7 @@ def _check_supported(config: Config) -> None:
                 "render from a configuration whose vaults need no jump host",
             )
     for database in config.databases:
-        if isinstance(database, CnpgDatabase) and database.cnpg.startswith(f"{config.cronjobs.namespace}/"):
+        if isinstance(database, CnpgDatabase) and database.cluster.namespace == config.cronjobs.namespace:
             raise ConfigurationError(
                 f"cronjobs.namespace: the administrators of {database.cnpg} could read the credentials of all vaults",
                 "choose a namespace that only drkit uses",

@@ -189,7 +189,7 @@ def _check_database_permissions(config: Config, api: KubeApi) -> Finding:
 
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
-    names = {entry.cnpg.partition("/")[0] for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    names = {entry.cluster.namespace for entry in config.databases if isinstance(entry, CnpgDatabase)}
     names |= {entry.namespace for entry in config.command_sources}
     try:
         return sorted(names | {cluster.namespace for cluster in cnpg.list_clusters(api)})

@@ -275,7 +275,7 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
     Without permission to list all namespaces, only the configured clusters are used. A cluster that cannot be queried
     becomes a ``FailedSource``.
     """
-    entries = {_parse_cluster(entry): entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    entries = {entry.cluster: entry for entry in config.databases if isinstance(entry, CnpgDatabase)}
     try:
         listed = _list_clusters(kube, entries)
     except SourceFailed as error:
@@ -302,11 +302,6 @@ def _list_clusters(kube: KubeClient, entries: Collection[Ref]) -> list[Ref]:
         if error.status == _FORBIDDEN and entries:
             return []
         raise
-
-
-def _parse_cluster(entry: CnpgDatabase) -> Ref:
-    namespace, _, name = entry.cnpg.partition("/")
-    return Ref(namespace, name)
 
 
 def _discover_sources(kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, *, checksums: bool) -> list[Source]:

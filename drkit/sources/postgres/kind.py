@@ -152,6 +152,12 @@ class Databases(SourceKind[DumpDetails]):
         rebuilds = target is not None and not (target.databases_only or request.only or request.is_rehearsal)
         return [RecoverFromWal(keep_files=rebuilds)]
 
+    def list_databases(self, api: KubeClient, cluster: Ref) -> Iterable[str]:
+        from drkit.cluster.cnpg import current_primary
+        from drkit.sources.postgres.cnpg_databases import list_databases
+
+        return () if isinstance(current_primary(api, cluster), str) else list_databases(api, cluster)
+
     def locate_database(self, source: str) -> tuple[Ref, str] | None:
         match source.split("/"):
             case [_, namespace, cluster, database]:

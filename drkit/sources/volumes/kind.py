@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,15 +17,19 @@ from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import (
     Counts,
+    ListedFile,
     PointDifference,
     SourceKind,
     VerifyCall,
     diff_value,
 )
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
+from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
     from drkit.steps.restorer import Restorer
+
+_END_OF_YEAR_9999 = 253_402_300_799
 
 
 class Volumes(SourceKind[VolumeDetails]):
@@ -63,6 +69,21 @@ class Volumes(SourceKind[VolumeDetails]):
 
         with call.open() as reader:
             return call.compare(list_archive(reader).details())
+
+    def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
+        from drkit.sources.volumes.volume_archive import printable_name
+        from drkit.sources.volumes.volume_files import is_within, list_volume_files
+
+        return [
+            ListedFile(
+                mode=stat.filemode(file.mode),
+                size=file.size,
+                modified=datetime.fromtimestamp(min(max(file.modified, 0), _END_OF_YEAR_9999), UTC),
+                path=printable_name(name),
+            )
+            for name, file in list_volume_files(vault, entry, paths).items()
+            if name != "." and is_within(name, paths)
+        ]
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
         before, after = self.details.of(old), self.details.of(new)

@@ -138,18 +138,18 @@ def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]
     return RecoverySet(tuple(choices), selected.warnings)
 
 
-def select_point(point: Point, *, only: Sequence[str] = (), accept_incomplete: bool) -> RecoverySet:
+def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bool) -> RecoverySet:
     """Select sources from exactly one point.
 
     Raises:
-        PreflightFailed: a requested source is incomplete, and ``accept_incomplete`` is false.
+        PreflightFailed: a requested source is incomplete, and ``accept_data_loss`` is false.
         NoSuchPoint: the point has no source that matches ``only``.
     """
     warnings: tuple[str, ...] = ()
     complete = {source.name for source in point.complete_sources}
     if any(entry.name not in complete and is_selected(entry, only) for entry in point.sources):
         text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
-        if not accept_incomplete:
+        if not accept_data_loss:
             hint = "restore what it has with --accept-data-loss, or choose another: drkit points"
             if point.pruned_sources:
                 hint += (

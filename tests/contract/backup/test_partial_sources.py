@@ -45,8 +45,8 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
     (point,) = site.points().points
     assert not point.complete
     with pytest.raises(PreflightFailed, match="manifests is partial"):
-        select_point(point, accept_incomplete=False)
-    (chosen,) = select_point(point, accept_incomplete=True).chosen
+        select_point(point, accept_data_loss=False)
+    (chosen,) = select_point(point, accept_data_loss=True).chosen
     with site.vault.open(chosen.source.archive) as archive:
         stream = ChecksumReader(archive, chosen.source)
         names = [

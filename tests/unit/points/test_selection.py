@@ -175,7 +175,7 @@ def test_files_and_manifests_come_from_the_point_of_the_datastore() -> None:
 
 
 def test_explicit_point_provides_only_its_own_sources() -> None:
-    chosen = select_point(point(NOON, [source(A), source(B)]), accept_incomplete=False)
+    chosen = select_point(point(NOON, [source(A), source(B)]), accept_data_loss=False)
     assert [choice.source.name for choice in chosen.chosen] == [A, B]
     assert chosen.warnings == ()
 
@@ -183,9 +183,9 @@ def test_explicit_point_provides_only_its_own_sources() -> None:
 def test_incomplete_point_must_be_accepted_explicitly() -> None:
     incomplete = point(NOON, [source(A), failed(B)])
     with pytest.raises(PreflightFailed, match=f"{B} failed") as refused:
-        select_point(incomplete, accept_incomplete=False)
+        select_point(incomplete, accept_data_loss=False)
     assert "--accept-data-loss" in refused.value.hint
-    chosen = select_point(incomplete, accept_incomplete=True)
+    chosen = select_point(incomplete, accept_data_loss=True)
     assert [choice.source.name for choice in chosen.chosen] == [A]
     assert len(chosen.warnings) == 1
 
@@ -193,10 +193,10 @@ def test_incomplete_point_must_be_accepted_explicitly() -> None:
 def test_only_requested_sources_must_be_complete() -> None:
     incomplete = point(NOON, [source("manifests"), failed(B)])
     assert [
-        choice.source.name for choice in select_point(incomplete, only=["manifests"], accept_incomplete=False).chosen
+        choice.source.name for choice in select_point(incomplete, only=["manifests"], accept_data_loss=False).chosen
     ] == ["manifests"]
     with pytest.raises(PreflightFailed, match=f"{B} failed"):
-        select_point(incomplete, only=["database"], accept_incomplete=False)
+        select_point(incomplete, only=["database"], accept_data_loss=False)
 
 
 def test_pruned_sources_are_not_reported_as_damage() -> None:
@@ -204,7 +204,7 @@ def test_pruned_sources_are_not_reported_as_damage() -> None:
     nightly = replace(point(NOON, sources, missing=[A]), pruned_vaults=frozenset({"databases"}))
     assert (nightly.complete, nightly.pruned_sources, describe_state(nightly)) == (False, (A,), "partly pruned")
     with pytest.raises(PreflightFailed, match=f"{A} was removed by retention") as refused:
-        select_point(nightly, accept_incomplete=False)
+        select_point(nightly, accept_data_loss=False)
     assert "--at 2026-03-01T12:00:00Z" in refused.value.hint
     damaged = replace(nightly, pruned_vaults=frozenset())
     assert (damaged.pruned_sources, describe_state(damaged)) == ((), "INCOMPLETE")
@@ -214,7 +214,7 @@ def test_only_option_lists_available_sources_if_none_match() -> None:
     with pytest.raises(NoSuchPoint, match=f"no complete backup of database/x .*available: {A}"):
         select_newest([point(NOON, [source(A)])], only=["database/x"])
     with pytest.raises(NoSuchPoint, match=B):
-        select_point(point(NOON, [source(A), failed(B)]), only=[B], accept_incomplete=True)
+        select_point(point(NOON, [source(A), failed(B)]), only=[B], accept_data_loss=True)
 
 
 def test_only_option_selects_exactly_the_named_sources() -> None:

@@ -296,7 +296,7 @@ def test_accepting_a_missing_source_accepts_no_missing_extension(monkeypatch: py
     monkeypatch.setattr(database_steps, "check_database", check := Mock(side_effect=PreflightFailed("extension")))
     with pytest.raises(PreflightFailed):
         StepRunner(plan, [source("database/a")], config=backups.config).run("create")
-    assert not check.call_args.kwargs["accept_incomplete"]
+    assert not check.call_args.kwargs["accept_data_loss"]
 
 
 @pytest.mark.parametrize("step", [ApplyManifests(), RemoveStaleObjects()])

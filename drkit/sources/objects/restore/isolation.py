@@ -111,7 +111,7 @@ class RehearsalFilter:
 
     def __call__(self, obj: Object) -> Object | None:
         """Return the object to apply, or None to skip it. The argument is not modified."""
-        group, kind = str(obj.get("apiVersion", "")).rpartition("/")[0], obj.get("kind")
+        group, kind = fields.api_group(obj), obj.get("kind")
         if self._is_excluded(group, kind, obj):
             return None
         if not restorable.is_finished_job(obj):  # without its status, it would run again
@@ -167,7 +167,7 @@ class RehearsalFilter:
 
 def _is_snapshot(obj: Object) -> bool:
     """Return whether deleting a copy of this object could delete the original's volume snapshot."""
-    group = fields.text(obj, "apiVersion").partition("/")[0]
+    group = fields.api_group(obj)
     return group == restorable.SNAPSHOT_GROUP and obj.get("kind") != "VolumeSnapshotClass"
 
 

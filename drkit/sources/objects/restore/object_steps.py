@@ -271,7 +271,7 @@ class SuspendTransform:
         self._suspended, self._admit = suspended, admit
 
     def __call__(self, obj: Object) -> Object | None:
-        group_kind = fields.text(obj, "apiVersion").partition("/")[0], fields.text(obj, "kind")
+        group_kind = fields.api_group(obj), fields.text(obj, "kind")
         admitted = None if is_cnpg_cluster_or_pooler(obj) or group_kind in APPLIED_AFTER_LOAD else self._admit(obj)
         if admitted is None:
             return None
@@ -320,7 +320,7 @@ def _claim_cluster(api: KubeApi, restore_id: str) -> None:
 
 def is_cnpg_cluster_or_pooler(obj: Object) -> bool:
     """Return whether the object is a CloudNativePG Cluster or Pooler, which a later step creates."""
-    group = str(obj.get("apiVersion", "")).partition("/")[0]
+    group = fields.api_group(obj)
     return group == _CNPG_GROUP and obj.get("kind") in {stale_objects.CLUSTERS.kind, stale_objects.POOLERS.kind}
 
 

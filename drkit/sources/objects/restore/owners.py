@@ -143,4 +143,4 @@ def _is_superseded(reference: Object, current: Iterable[Object]) -> bool:
 
 
 def _group_kind(reference: Object) -> tuple[str, str]:
-    return fields.text(reference, "apiVersion").rpartition("/")[0], fields.text(reference, "kind")
+    return fields.api_group(reference), fields.text(reference, "kind")

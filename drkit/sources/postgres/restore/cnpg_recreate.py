@@ -247,7 +247,7 @@ def _is_instance(pod: Object, cluster: Ref) -> bool:
 
 def _is_owner(reference: Mapping[str, Any], cluster: Ref) -> bool:
     # Compare names, because the Cluster with this uid may be deleted. An owner is always in the same namespace.
-    group = str(reference.get("apiVersion", "")).partition("/")[0]
+    group = fields.api_group(reference)
     return (group, reference.get("kind"), reference.get("name")) == (CLUSTERS.group, CLUSTERS.kind, cluster.name)
 
 

@@ -124,7 +124,7 @@ class CreateDatabase(DatabaseStep):
         # If the option was given for the plan's losses, a missing extension stops here, where --resume can accept it.
         if self.cluster or (plan.request.accept_data_loss and not plan.accepts_further_loss):
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
-            check_database(database, must_be_empty=True, accept_incomplete=plan.accepts_further_loss)
+            check_database(database, must_be_empty=True, accept_data_loss=plan.accepts_further_loss)
         for difference in load_and_verify.create_database(database):
             call.warn(difference)
 
@@ -162,7 +162,7 @@ class LoadDatabase(DatabaseStep):
                 check_database(
                     TargetDatabase(destinations[load.database], context.sources[load.source]),
                     must_be_empty=load.id not in context.started,
-                    accept_incomplete=context.request.accept_data_loss,
+                    accept_data_loss=context.request.accept_data_loss,
                 )
             except (TargetNotEmpty, PreflightFailed) as error:
                 problems.append(error)

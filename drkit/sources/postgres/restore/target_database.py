@@ -70,11 +70,11 @@ class TargetDatabase:
         return major_version(self.details.versions.postgresql)
 
 
-def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_incomplete: bool = False) -> None:
+def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data_loss: bool = False) -> None:
     """Check that the dump can be restored into the database, without changing anything.
 
     Args:
-        accept_incomplete: continue although tables need an extension that the server does not have.
+        accept_data_loss: continue although tables need an extension that the server does not have.
 
     Raises:
         TargetNotEmpty: the database contains objects.
@@ -84,7 +84,7 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_inco
     with maintenance_session(server) as session:
         _require_primary(session, server)
         _check_versions(session, server, database)
-        if not accept_incomplete:
+        if not accept_data_loss:
             _require_extensions(session, server, database)
         exists = database_exists(session, server.database)
         if not exists:

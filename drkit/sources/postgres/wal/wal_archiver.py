@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import hashlib
 import math
-import queue
 import re
 import shutil
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -433,20 +432,10 @@ def _store_base(
             process.stop(child)
 
 
-def archive_forever(archive: WalArchive) -> NoReturn:
-    """Archive all streams until a signal arrives or a key has changed."""
-    failures: queue.Queue[BaseException] = queue.Queue()
-
-    def run(work: Callable[[WalArchive, WalStream], NoReturn], stream: WalStream) -> None:
-        try:
-            work(archive, stream)
-        except BaseException as error:  # noqa: BLE001 - raised again by the main thread
-            failures.put(error)
-
-    for stream in configured_streams(archive.config):
-        for work in (_archive_loop, _base_backup_loop):
-            threading.Thread(target=run, args=(work, stream), daemon=True).start()
-    raise failures.get()
+def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
+    """Return the loops that archive all streams. They end only if a key has changed."""
+    streams = configured_streams(archive.config)
+    return [partial(loop, archive, stream) for stream in streams for loop in (_archive_loop, _base_backup_loop)]
 
 
 def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:

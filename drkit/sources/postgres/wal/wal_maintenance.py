@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import NoReturn
 
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.wal_archiver import WalSpool, back_up_stream
+from drkit.sources.postgres.wal.wal_archiver import WalSpool, archiver_loops, back_up_stream
 from drkit.sources.postgres.wal.wal_streams import configured_streams
 from drkit.sources.postgres.wal.wal_verification import verify_archive
 from drkit.steps.continuous_archive import ContinuousStatus, StreamBackup
@@ -42,6 +43,9 @@ class ContinuousWal:
                 reporter.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")
                 results[stream.name] = StreamBackup(until=mark.time, base_backup=base is not None)
         return results
+
+    def loops(self) -> Sequence[Callable[[], NoReturn]]:
+        return archiver_loops(self.archive)
 
     def status(self, now: datetime) -> Sequence[ContinuousStatus]:
         return continuous_status(self.archive, now)

@@ -97,7 +97,7 @@ def configured_streams(config: Config) -> list[WalStream]:
 @contextmanager
 def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) -> Iterator[WalPrimary]:
     """Yield the primary of the Cluster ``NAMESPACE/NAME``. Its connections are closed when it is replaced."""
-    cluster = Ref(*name.split("/"))
+    cluster = Ref.parse(name)
     if kube is None:
         raise ConfigurationError(f"{name}: cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}")
     with state.workspace(state.state_dir() / "certificates") as directory:
