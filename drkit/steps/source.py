@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol, Self
 
 from drkit.common.errors import VerificationFailed
-from drkit.common.values import Value
+from drkit.common.values import Value, to_document
 from drkit.vault.points.descriptor import SourceEntry
 
 
@@ -35,7 +35,7 @@ class Details(Value):
 
     def document(self) -> dict[str, Any]:
         """Return the fields that were set, for ``SourceEntry.details``."""
-        return self.model_dump(exclude_unset=True)
+        return dict(to_document(self.model_dump(exclude_unset=True)))
 
     @classmethod
     def public_part(cls, document: Mapping[str, Any]) -> dict[str, Any]:

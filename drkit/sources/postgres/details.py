@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from drkit.common.config.sections import DATABASES
 from drkit.common.values import Value
@@ -33,6 +33,53 @@ class ExtensionUse(Value):
     """The extension that each of these tables belongs to."""
 
 
+class TableFingerprint(Value):
+    """The rows of one table. The lists are those of ``system_catalog.CatalogTable``."""
+
+    rows: int
+    checksum: str | None = None
+    generated: tuple[str, ...] = ()
+    nullable: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    partition_of: tuple[str, ...] = ()
+
+
+class SequenceState(NamedTuple):
+    """The position of a sequence that does not cycle."""
+
+    last_value: int
+    is_called: bool
+    increment: int
+
+    @property
+    def next_value(self) -> int:
+        return self.last_value + (self.increment if self.is_called else 0)
+
+    def is_behind(self, other: SequenceState) -> bool:
+        return self.next_value < other.next_value if other.increment > 0 else self.next_value > other.next_value
+
+
+class Fingerprint(Value):
+    """What a restored database is compared with. The keys are qualified names, quoted as in SQL."""
+
+    tables: dict[str, TableFingerprint] = {}
+    sequences: dict[str, SequenceState] = {}
+    large_objects: int = 0
+    materialized_views: dict[str, str | None] = {}
+    """A digest of each, or None if it could not be read safely."""
+    generated_columns: dict[str, str | None] = {}
+    """The same for each table whose generated columns may get other values in a restore."""
+
+    @property
+    def has_checksums(self) -> bool:
+        return any(table.checksum is not None for table in self.tables.values())
+
+    def root_of(self, name: str) -> str:
+        """Return the topmost table that a partition belongs to, or else the name itself."""
+        table = self.tables.get(name)
+        return table.partition_of[-1] if table and table.partition_of else name
+
+
 class DumpDetails(Details):
     """The details of one database's dump."""
 
@@ -42,8 +89,7 @@ class DumpDetails(Details):
         *(f"properties.{name}" for name in PUBLIC_PROPERTIES),
     )
 
-    fingerprint: dict[str, Any] = {}
-    """See ``fingerprints.Fingerprint``."""
+    fingerprint: Fingerprint = Fingerprint()
     versions: DumpVersions = DumpVersions()
     extensions: ExtensionUse = ExtensionUse()
     schemas: dict[str, dict[str, Any]] = {}
@@ -64,22 +110,20 @@ class DumpDetails(Details):
     """The ``pod`` and ``role`` that were dumped. Only a database of CloudNativePG has them."""
 
     @property
-    def tables(self) -> dict[str, dict[str, Any]]:
-        """The fingerprint of each table."""
-        tables: dict[str, dict[str, Any]] = self.fingerprint.get("tables", {})
-        return tables
+    def tables(self) -> dict[str, TableFingerprint]:
+        return self.fingerprint.tables
 
     @property
     def row_counts(self) -> dict[str, int]:
-        return {name: table["rows"] for name, table in self.tables.items()}
+        return {name: table.rows for name, table in self.tables.items()}
 
     @property
     def sequence_values(self) -> dict[str, int]:
-        return {name: state[0] for name, state in self.fingerprint.get("sequences", {}).items()}
+        return {name: state.last_value for name, state in self.fingerprint.sequences.items()}
 
     @property
     def large_objects(self) -> int:
-        return int(self.fingerprint.get("large_objects", 0))
+        return self.fingerprint.large_objects
 
 
 class GlobalsDetails(Details):

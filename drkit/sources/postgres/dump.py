@@ -34,7 +34,7 @@ from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
 from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
 from drkit.sources.postgres.client.programs import major_version
-from drkit.sources.postgres.details import DumpDetails, DumpVersions
+from drkit.sources.postgres.details import DumpDetails, DumpVersions, Fingerprint, SequenceState, TableFingerprint
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
 from drkit.sources.postgres.load.schema_privileges import read_schemas
@@ -87,7 +87,7 @@ class DatabaseDump:
     def __init__(self, access: DumpSource, session: ManagedSession, cleanup: ExitStack, *, checksums: bool) -> None:
         self.access = access
         self._session, self._cleanup, self._checksums = session, cleanup, checksums
-        self._fingerprint: fingerprints.Fingerprint = {}
+        self._fingerprint = Fingerprint()
         self._warnings: list[str] = []
         session.execute("set statement_timeout = 0")
         self._output_settings = system_catalog.read_output_settings(session)
@@ -121,13 +121,17 @@ class DatabaseDump:
         """Wait for pg_dump and complete the fingerprint. Raises ``SourceFailed`` if either fails."""
         self._stream.finish()
         try:
-            from_stream = self._stream.details() or fingerprints.take_fingerprint(self._session, checksums=True)
-            self._fingerprint = {
-                **from_stream,
-                "large_objects": fingerprints.count_large_objects(self._session),
-                "materialized_views": fingerprint_views(self._session, can_switch_role=self._is_privileged),
-                "generated_columns": fingerprint_generated_columns(self._session, can_switch_role=self._is_privileged),
-            }
+            from_stream = self._stream.details()
+            rows = (
+                Fingerprint(**from_stream)
+                if from_stream
+                else fingerprints.take_fingerprint(self._session, checksums=True)
+            )
+            self._fingerprint = rows.replace(
+                large_objects=fingerprints.count_large_objects(self._session),
+                materialized_views=fingerprint_views(self._session, can_switch_role=self._is_privileged),
+                generated_columns=fingerprint_generated_columns(self._session, can_switch_role=self._is_privileged),
+            )
             self._session.execute("rollback")
         except StatementFailed as error:
             raise SourceFailed(f"{self.access.display_name}: taking the fingerprint failed: {error}") from error
@@ -205,8 +209,8 @@ class DatabaseDump:
         except SourceFailed as error:
             raise self._classify_error(error) from None
 
-    def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> fingerprints.Fingerprint:
-        """Forward the dump and return its tables and sequences, or an empty fingerprint for an unknown format."""
+    def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> dict[str, Any]:
+        """Forward the dump and return its tables and sequences, or nothing for an unknown format."""
         blocks = _forward_blocks(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
         try:
@@ -223,7 +227,7 @@ class DatabaseDump:
             for _ in blocks:
                 pass
 
-    def _count_rows(self, toc: Toc, reader: DumpReader, directory: Path | None) -> dict[str, Any]:
+    def _count_rows(self, toc: Toc, reader: DumpReader, directory: Path | None) -> dict[str, TableFingerprint]:
         totals = {table.name: fingerprints.new_totals(table, checksums=self._checksums) for table in self._tables}
         expected = {b"%d" % table.oid: table.name for table in self._tables if not table.unlogged_on_standby}
         data = (entry for entry in toc.entries if entry.kind == dump_format.TABLE_DATA)
@@ -234,7 +238,7 @@ class DatabaseDump:
             raise InvalidDump(f"tables are missing: {', '.join(sorted(missing))}")
         return fingerprints.table_fingerprints(self._tables, totals)
 
-    def _read_sequences(self, toc: Toc) -> dict[str, Any]:
+    def _read_sequences(self, toc: Toc) -> dict[str, SequenceState]:
         oids = {entry.id: entry.oid for entry in toc.entries}
         dumped = {
             oids.get(entry.dependencies[0]): entry.definition
@@ -246,7 +250,7 @@ class DatabaseDump:
             state = _SETVAL.search(dumped.get(b"%d" % oid, b""))
             if state is None:
                 raise InvalidDump(f"sequence {name} is missing")
-            states[name] = [int(state[1]), state[2] == b"true", step]
+            states[name] = SequenceState(int(state[1]), state[2] == b"true", step)
         return states
 
     def _classify_error(self, error: SourceFailed) -> SourceFailed:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 from drkit.cluster.sql.sql_session import (
     ManagedSession,
@@ -27,14 +26,10 @@ from drkit.cluster.sql.sql_session import (
     quote_literal,
 )
 from drkit.sources.postgres import system_catalog
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DumpDetails, Fingerprint, SequenceState, TableFingerprint
 from drkit.sources.postgres.source_settings import set_statement
 from drkit.sources.postgres.system_catalog import HAS_PLANNED_CODE, CatalogTable
 
-Fingerprint = dict[str, Any]
-"""Keys: ``tables`` (name: ``rows``, ``checksum`` if any, and lists from ``CatalogTable``), ``sequences`` (name:
-``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and ``generated_columns``
-(name: digest)."""
 _CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
@@ -115,7 +110,7 @@ def take_fingerprint(session: ManagedSession, *, checksums: bool, original: Dump
     """
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
     if original is not None:
-        tables = [_with_recorded_columns(table, original.tables.get(table.name, {})) for table in tables]
+        tables = [_with_recorded_columns(table, original.tables.get(table.name)) for table in tables]
         encoding = original.encoding
     totals: dict[str, RowTotals] = {table.name: new_totals(table, checksums=checksums) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
@@ -130,13 +125,17 @@ def take_fingerprint(session: ManagedSession, *, checksums: bool, original: Dump
         queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
         for index, rows in session.execute(" union all ".join(queries)):
             totals[batch[index]].rows = rows
-    return {"tables": table_fingerprints(tables, {**totals, **scans}), "large_objects": count_large_objects(session)}
+    return Fingerprint(
+        tables=table_fingerprints(tables, {**totals, **scans}), large_objects=count_large_objects(session)
+    )
 
 
-def _with_recorded_columns(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
+def _with_recorded_columns(table: CatalogTable, recorded: TableFingerprint | None) -> CatalogTable:
     """Hash the same columns as the backup, although the load may have turned generated ones into ordinary ones."""
-    columns = [name for name in table.columns if name not in recorded.get("generated", ())]
-    return table._replace(columns=columns, unchecked=recorded.get("unchecked", []))
+    if recorded is None:
+        return table
+    columns = [name for name in table.columns if name not in recorded.generated]
+    return table._replace(columns=columns, unchecked=list(recorded.unchecked))
 
 
 def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableScan:
@@ -152,16 +151,17 @@ def new_totals(table: CatalogTable, *, checksums: bool) -> RowTotals:
     return RowTotals(checksum=0 if checksums else None, order=order)
 
 
-def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowTotals]) -> dict[str, dict[str, Any]]:
+def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowTotals]) -> dict[str, TableFingerprint]:
     """Return the ``tables`` part of a fingerprint."""
-    result: dict[str, dict[str, Any]] = {}
+    result = {}
     for table in sorted(tables):
-        result[table.name] = {"rows": totals[table.name].rows}
-        if totals[table.name].checksum is not None:
-            result[table.name]["checksum"] = f"{_CHECKSUM_PREFIX}{totals[table.name].checksum}"
-        for key in ("generated", "nullable", "unchecked", "partition_of"):
-            if names := getattr(table, key):
-                result[table.name][key] = names
+        checksum = totals[table.name].checksum
+        optional = {key: getattr(table, key) for key in ("generated", "nullable", "unchecked", "partition_of")}
+        optional["checksum"] = None if checksum is None else f"{_CHECKSUM_PREFIX}{checksum}"
+        stored = {
+            key: value for key, value in optional.items() if value
+        }  # a descriptor has only the fields that are set
+        result[table.name] = TableFingerprint(rows=totals[table.name].rows, **stored)
     return result
 
 
@@ -180,28 +180,28 @@ def compare_restored(
         missing: the tables and sequences whose data was refused, with the number of refused rows.
     """
     expected, missing = details.fingerprint, missing or {}
-    checksums = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
     session.execute(set_statement(details.session, local=False))
     secured = session.execute(_MAKE_READABLE).fetchall()
     if secured:  # a transaction keeps all its locks, so it is avoided otherwise
         session.execute("begin;" + ";".join(statement for (statement,) in secured))
-    actual = {**take_fingerprint(session, checksums=checksums, original=details), **read_sequences(session)}
+    actual = take_fingerprint(session, checksums=expected.has_checksums, original=details)
+    actual = actual.replace(sequences=_read_sequences(session))
     if secured:
         session.execute("rollback")
-    tables = dict(expected["tables"])
+    tables = dict(expected.tables)
     for name in tables.keys() & missing:
-        rows = tables[name]["rows"] - missing[name]
-        tables[name] = {**tables[name], "rows": rows, "checksum": None if rows else f"{_CHECKSUM_PREFIX}0"}
+        rows = tables[name].rows - missing[name]
+        tables[name] = tables[name].replace(rows=rows, checksum=None if rows else f"{_CHECKSUM_PREFIX}0")
         if not rows:
-            actual["tables"].setdefault(name, tables[name])
-    sequences = {name: state for name, state in expected["sequences"].items() if name not in missing}
-    return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
+            actual.tables.setdefault(name, tables[name])
+    sequences = {name: state for name, state in expected.sequences.items() if name not in missing}
+    return diff_fingerprints(expected.replace(tables=tables, sequences=sequences), actual)
 
 
 def compare_computed(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
-    views, tables = (details.fingerprint.get(key, {}) for key in ("materialized_views", "generated_columns"))
+    views, tables = details.fingerprint.materialized_views, details.fingerprint.generated_columns
     label, causes = "generated columns of {name}", "a function or a text search configuration changed"
     return [
         *_compare_computed(session, details, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
@@ -209,27 +209,26 @@ def compare_computed(session: SqlSession, details: DumpDetails) -> list[str]:
     ]
 
 
-def read_sequences(session: SqlSession) -> Fingerprint:
-    """Return ``last_value``, ``is_called`` and the increment of each sequence that does not cycle."""
+def _read_sequences(session: SqlSession) -> dict[str, SequenceState]:
     steps = {name: step for name, step, _ in system_catalog.list_sequences(session)}
-    states: dict[str, Any] = {}
+    states = {}
     for batch in batches(list(steps)):
         queries = (f"select {number}, last_value, is_called from {name}" for number, name in enumerate(batch))  # noqa: S608 - quoted by the server
         for number, last, used in session.execute(" union all ".join(queries)):
-            states[batch[number]] = [int(last), bool(used), steps[batch[number]]]
-    return {"sequences": dict(sorted(states.items()))}
+            states[batch[number]] = SequenceState(int(last), bool(used), steps[batch[number]])
+    return states
 
 
 def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     """Describe each mismatch. Checksums are compared only if both fingerprints have them."""
     problems: list[str] = []
-    before, after = expected.get("tables", {}), actual.get("tables", {})
+    before, after = expected.tables, actual.tables
     for name in sorted(before.keys() | after.keys()):
         if name not in after:
-            problems.append(f"table {name} is missing (expected {before[name]['rows']} rows)")
+            problems.append(f"table {name} is missing (expected {before[name].rows} rows)")
         elif name not in before:
-            problems.append(f"table {name} was not expected ({after[name]['rows']} rows)")
-    for root, names in _group_partitions(before, sorted(before.keys() & after.keys())).items():
+            problems.append(f"table {name} was not expected ({after[name].rows} rows)")
+    for root, names in _group_partitions(expected, sorted(before.keys() & after.keys())).items():
         (rows, checksum), (actual_rows, actual_checksum) = _sum_partitions(before, names), _sum_partitions(after, names)
         if rows != actual_rows:
             problems.append(f"table {root} has {actual_rows} rows, expected {rows}")
@@ -238,41 +237,32 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     return problems + _diff_sequences_and_large_objects(expected, actual)
 
 
-def _group_partitions(tables: Mapping[str, Any], names: Iterable[str]) -> dict[str, list[str]]:
+def _group_partitions(fingerprint: Fingerprint, names: Iterable[str]) -> dict[str, list[str]]:
     """Return the names by their root table, because a restore may move rows between partitions."""
     groups: dict[str, list[str]] = {}
     for name in names:
-        groups.setdefault(tables.get(name, {}).get("partition_of", [name])[-1], []).append(name)
+        groups.setdefault(fingerprint.root_of(name), []).append(name)
     return groups
 
 
-def _sum_partitions(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
-    rows, checksums = sum(tables[name]["rows"] for name in names), [tables[name].get("checksum") for name in names]
+def _sum_partitions(tables: Mapping[str, TableFingerprint], names: Sequence[str]) -> tuple[int, object]:
+    rows, checksums = sum(tables[name].rows for name in names), [tables[name].checksum for name in names]
     if len(names) == 1 or None in checksums:
         return rows, None if None in checksums else checksums[0]
-    return rows, sum(int(checksum.removeprefix(_CHECKSUM_PREFIX)) for checksum in checksums)
+    return rows, sum(int(checksum.removeprefix(_CHECKSUM_PREFIX)) for checksum in checksums if checksum)
 
 
 def _diff_sequences_and_large_objects(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     problems = []
-    sequences = actual.get("sequences", {})
-    for name, recorded in sorted(expected.get("sequences", {}).items()):
+    sequences = actual.sequences
+    for name, recorded in sorted(expected.sequences.items()):
         if name not in sequences:
             problems.append(f"sequence {name} is missing")
-        elif _is_behind(sequences[name], recorded):
-            problems.append(f"sequence {name} is at {sequences[name][0]}, behind {recorded[0]}")
-    if expected.get("large_objects", 0) != actual.get("large_objects", 0):
-        problems.append(f"{actual.get('large_objects', 0)} large objects, expected {expected.get('large_objects', 0)}")
+        elif sequences[name].is_behind(recorded):
+            problems.append(f"sequence {name} is at {sequences[name].last_value}, behind {recorded.last_value}")
+    if expected.large_objects != actual.large_objects:
+        problems.append(f"{actual.large_objects} large objects, expected {expected.large_objects}")
     return problems
-
-
-def _is_behind(actual: list[Any], expected: list[Any]) -> bool:
-    def next_value(state: list[Any]) -> int:
-        last, used, step = state
-        return int(last) + (int(step) if used else 0)
-
-    direction = 1 if expected[2] > 0 else -1
-    return direction * next_value(actual) < direction * next_value(expected)
 
 
 def batches(names: Sequence[str]) -> Iterator[Sequence[str]]:
@@ -351,7 +341,7 @@ def _compare_computed(
     """Return a warning for each relation that is not known to hold its original values."""
     columns = {name: names for name, names, *_ in session.execute(relations).fetchall()} if expected else {}
     warnings = []
-    for root, names in _group_partitions(details.tables, expected).items():
+    for root, names in _group_partitions(details.fingerprint, expected).items():
         what, recorded = label.format(name=root), [digest for name in names if (digest := expected[name])]
         if len(recorded) < len(names):
             warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")

@@ -13,7 +13,12 @@ from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
-from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
+from drkit.sources.postgres.details import (
+    DATABASE_TRAITS,
+    GLOBALS_TRAITS,
+    DumpDetails,
+    GlobalsDetails,
+)
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -125,7 +130,7 @@ class Databases(SourceKind[DumpDetails]):
         name, before, after = new.name, self.details.of(old), self.details.of(new)
         yield from diff_mappings(name, "table", before.row_counts, after.row_counts)
         for table, fingerprint in before.tables.items():
-            checksums = {fingerprint.get("checksum"), after.tables.get(table, {}).get("checksum")}
+            checksums = {fingerprint.checksum, after.tables.get(table, fingerprint).checksum}
             if len(checksums - {None}) > 1:
                 yield PointDifference(source=name, item=f"contents of table {table}")
         yield from diff_mappings(name, "sequence", before.sequence_values, after.sequence_values)

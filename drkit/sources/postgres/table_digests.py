@@ -11,9 +11,9 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from drkit.cluster.sql.sql_session import RowTotals, order_by_name, split_identifiers
+from drkit.sources.postgres.details import TableFingerprint
 
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"
@@ -35,12 +35,12 @@ class ScriptDigester:
         tables: the tables of the dump's fingerprint, which names the columns to leave out.
     """
 
-    def __init__(self, tables: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, tables: Mapping[str, TableFingerprint] | None = None) -> None:
         self._unchecked = {
-            split_identifiers(name): table["unchecked"]
+            split_identifiers(name): table.unchecked
             for own_name, table in (tables or {}).items()
-            if "unchecked" in table
-            for name in (own_name, *table.get("partition_of", ()))
+            if table.unchecked
+            for name in (own_name, *table.partition_of)
         }
         self._tables: dict[str, RowTotals] = {}
         self._large_objects = hashlib.sha256()

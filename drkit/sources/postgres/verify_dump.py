@@ -166,9 +166,10 @@ def _may_depend_on(item: RefusedObject, earlier: RefusedObject) -> bool:
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:
     """Keep the generated columns that the load turned into ordinary ones out of the next dump."""
-    for name, table in DumpDetails.of(source).tables.items():
-        root = table.get("partition_of", [name])[-1]
-        for column in table.get("generated", ()):
+    fingerprint = DumpDetails.of(source).fingerprint
+    for name, table in fingerprint.tables.items():
+        root = fingerprint.root_of(name)
+        for column in table.generated:
             try_statement(session, f"alter table {root} drop {quote_identifier(column)} cascade")
 
 

@@ -66,7 +66,7 @@ class RestoreSteps:
         return [name for name in dumped if name != "postgres"]
 
     def prepare(self) -> Any:
-        details = {name: self.target_database(name).source.details for name in self.database_names()}
+        details = {name: self.target_database(name).details for name in self.database_names()}
         return cnpg_recreate.remove_old_cluster(self.kube, self.cluster, details, self.restore)
 
     def create_cluster(self) -> Any:

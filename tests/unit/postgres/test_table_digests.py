@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.sources.postgres import fingerprints
+from drkit.sources.postgres.details import Fingerprint
 from drkit.sources.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
 
 SCRIPT = rb'''--
@@ -116,21 +118,22 @@ def test_missing_changed_and_unexpected_tables_are_reported() -> None:
     assert [sentence.partition(" ")[0].rstrip(":") for sentence in differences] == ["a", "b", "c"]
 
 
-FINGERPRINT: fingerprints.Fingerprint = {
+FINGERPRINT: dict[str, Any] = {
     "tables": {"t": {"rows": 3, "checksum": "md5-64-sum:1"}, "u": {"rows": 0}},
     "sequences": {"up": [5, True, 1], "down": [-5, True, -1]},
     "large_objects": 2,
 }
 
 
+def differences(expected: dict[str, Any], actual: dict[str, Any]) -> list[str]:
+    return fingerprints.diff_fingerprints(Fingerprint(**expected), Fingerprint(**actual))
+
+
 def test_equal_fingerprints_have_no_differences() -> None:
     """A checksum that is missing on one side is not compared."""
-    assert fingerprints.diff_fingerprints(FINGERPRINT, FINGERPRINT) == []
+    assert differences(FINGERPRINT, FINGERPRINT) == []
     assert (
-        fingerprints.diff_fingerprints(
-            FINGERPRINT, {**FINGERPRINT, "tables": {"t": {"rows": 3}, "u": {"rows": 0, "checksum": "x"}}}
-        )
-        == []
+        differences(FINGERPRINT, {**FINGERPRINT, "tables": {"t": {"rows": 3}, "u": {"rows": 0, "checksum": "x"}}}) == []
     )
 
 
@@ -147,12 +150,12 @@ def test_equal_fingerprints_have_no_differences() -> None:
         ({"large_objects": 1}, "1 large objects, expected 2"),
     ],
 )
-def test_each_fingerprint_difference_is_reported(changed: fingerprints.Fingerprint, message: str) -> None:
-    (sentence,) = fingerprints.diff_fingerprints(FINGERPRINT, {**FINGERPRINT, **changed})
+def test_each_fingerprint_difference_is_reported(changed: dict[str, Any], message: str) -> None:
+    (sentence,) = differences(FINGERPRINT, {**FINGERPRINT, **changed})
     assert message in sentence
 
 
 def test_sequence_may_be_ahead_of_the_fingerprint() -> None:
     """Sequences ignore transaction snapshots, so the dump may contain a later value."""
     later = {**FINGERPRINT, "sequences": {"up": [6, True, 1], "down": [-6, False, -1]}}
-    assert fingerprints.diff_fingerprints(FINGERPRINT, later) == []
+    assert differences(FINGERPRINT, later) == []

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import volume_bytes
 from drkit.common.values import Ref
+from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
@@ -129,7 +130,9 @@ def test_encoding_and_locale_come_from_the_descriptor() -> None:
         "properties": {"collate": "de_DE.utf8", "ctype": "de_DE.utf8", "provider": "icu", "locale": "de"},
     }
     spec = {"bootstrap": {"initdb": {"database": "shop", "encoding": "LATIN1", "walSegmentSize": 32}}}
-    recreated = initdb(build_replacement(cluster(spec), [], {"shop": details, "other": {}}, ID))
+    recreated = initdb(
+        build_replacement(cluster(spec), [], {"shop": DumpDetails.model_validate(details), "other": DumpDetails()}, ID)
+    )
     assert recreated["encoding"] == "UTF8"
     assert (recreated["localeCollate"], recreated["localeProvider"], recreated["icuLocale"]) == (
         "de_DE.utf8",
@@ -234,13 +237,14 @@ def test_volume_size_is_parsed_as_a_kubernetes_quantity(size: str, expected: int
 
 
 def test_newer_dump_and_too_small_volume_are_reported() -> None:
-    details: dict[str, Any] = {"versions": {"postgresql": "18.1"}, "disk_bytes": 20 * 1024**3}
-    messages = find_incompatibilities(cluster(), {"shop": details, "small": {"versions": {"postgresql": "17.2"}}})
+    details = DumpDetails(versions=DumpVersions(postgresql="18.1"), disk_bytes=20 * 1024**3)
+    small = DumpDetails(versions=DumpVersions(postgresql="17.2"))
+    messages = find_incompatibilities(cluster(), {"shop": details, "small": small})
     assert messages == [
         "it runs PostgreSQL 17, the dump of shop is from 18",
         f"its volumes have {10 * 1024**3} bytes, its databases need {20 * 1024**3}",
     ]
-    assert find_incompatibilities(cluster(), {"small": {"versions": {"postgresql": "17.2"}}}) == []
+    assert find_incompatibilities(cluster(), {"small": small}) == []
 
 
 def cluster_objects() -> ClusterDependents:

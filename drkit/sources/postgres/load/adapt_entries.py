@@ -78,7 +78,7 @@ class EntryAdapter:
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
         tables = details.tables
         self._tables = {split_identifiers(name): name for name in tables}
-        self._plain_tables = {key: name for key, name in self._tables.items() if "partition_of" not in tables[name]}
+        self._plain_tables = {key: name for key, name in self._tables.items() if not tables[name].partition_of}
         missing = {toc.text(entry.tablespace) for entry in toc.entries} - self._tablespaces
         warnings += [f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
         self._prepared_extensions = extensions.installed_versions(session)
@@ -97,7 +97,7 @@ class EntryAdapter:
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
         table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
-        if nullable := self._details.tables.get(table, {}).get("nullable"):
+        if table and (nullable := self._details.tables[table].nullable):
             entry = replace(
                 entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
             )

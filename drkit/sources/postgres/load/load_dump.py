@@ -478,10 +478,10 @@ class DumpLoad:
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
         if entry.kind in (TABLE_DATA, SEQUENCE_SET):
-            recorded = self._details.fingerprint["tables" if entry.kind == TABLE_DATA else "sequences"]
+            recorded = self._details.row_counts if entry.kind == TABLE_DATA else self._details.sequence_values
             for key in recorded:
                 if split_identifiers(key) == self._toc.name(entry):
-                    self.result.missing[key] = recorded[key]["rows"] if entry.kind == TABLE_DATA else 0
+                    self.result.missing[key] = recorded[key] if entry.kind == TABLE_DATA else 0
         advice = f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}" if entry.kind == TABLE_DATA else ""
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
             definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())

@@ -27,6 +27,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
@@ -36,7 +37,7 @@ _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replicat
 
 
 def remove_old_cluster(
-    api: KubeApi, cluster: Ref, databases: Mapping[str, dict[str, Any]], restore_id: str
+    api: KubeApi, cluster: Ref, databases: Mapping[str, DumpDetails], restore_id: str
 ) -> tuple[str, ...]:
     """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 

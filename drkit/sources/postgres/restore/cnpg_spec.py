@@ -17,6 +17,7 @@ from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import strip_generated_fields
+from drkit.sources.postgres.details import DumpDetails
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
 APPLIED_AFTER_LOAD: Final = frozenset(
@@ -59,7 +60,7 @@ class ReplacementCluster:
 
 
 def build_replacement(
-    original: Object, secrets: Iterable[Object], databases: Mapping[str, dict[str, Any]], restore_id: str
+    original: Object, secrets: Iterable[Object], databases: Mapping[str, DumpDetails], restore_id: str
 ) -> ReplacementCluster:
     """Derive the replacement from the original Cluster.
 
@@ -83,7 +84,7 @@ def build_replacement(
     database = str(options.get("database") or login.get("dbname") or "app")
     owner = str(options.get("owner") or login.get("username") or database)
     initdb = {key: value for key, value in options.items() if method == "initdb" and key in _PRESERVED_INITDB_KEYS}
-    initdb |= _locale_options(databases.get(database, {}))
+    initdb |= _locale_options(databases.get(database, DumpDetails()))
     spec["bootstrap"] = {"initdb": {**initdb, "database": database, "owner": owner, "secret": {"name": secret}}}
     warnings += _drop_data_sources(method, options, spec)
     warnings += _rename_archives(name, spec, restore_id.lower())
@@ -119,12 +120,12 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
     return login
 
 
-def _locale_options(details: dict[str, Any]) -> Object:
+def _locale_options(details: DumpDetails) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
-    original = fields.mapping(details, "properties")
-    if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
+    original = details.properties
+    if not details.encoding or not original.get("collate") or not original.get("ctype"):
         return {}
-    options = {"encoding": details["encoding"], "localeCollate": original["collate"], "localeCType": original["ctype"]}
+    options = {"encoding": details.encoding, "localeCollate": original["collate"], "localeCType": original["ctype"]}
     if original.get("locale"):
         key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.get("provider")))
         options |= {"localeProvider": original["provider"], key: original["locale"]} if key else {}
@@ -178,7 +179,7 @@ def postgres_major(cluster: Object) -> int | None:
     return int(tag[1]) if tag else None
 
 
-def find_incompatibilities(cluster: Object, databases: Mapping[str, dict[str, Any]]) -> list[str]:
+def find_incompatibilities(cluster: Object, databases: Mapping[str, DumpDetails]) -> list[str]:
     """Return the reasons why the dumps cannot be loaded into a Cluster: its version or its volume size.
 
     Args:
@@ -187,10 +188,10 @@ def find_incompatibilities(cluster: Object, databases: Mapping[str, dict[str, An
     reasons = []
     cluster_major = postgres_major(cluster)
     for name, details in sorted(databases.items()):
-        dump_major = int(str(fields.mapping(details, "versions").get("postgresql", 0)).partition(".")[0])
+        dump_major = int(details.versions.postgresql.partition(".")[0] or 0)
         if cluster_major is not None and cluster_major < dump_major:
             reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
-    needed = sum(int(details.get("disk_bytes") or 0) for details in databases.values())
+    needed = sum(details.disk_bytes for details in databases.values())
     capacity = volume_bytes(cluster)
     if capacity is not None and capacity < needed:
         reasons.append(f"its volumes have {capacity} bytes, its databases need {needed}")

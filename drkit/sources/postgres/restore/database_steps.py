@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
@@ -213,7 +213,7 @@ class VerifyDatabase(DatabaseStep):
         names = (*details.tables, *details.sequence_values)
         missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
         _warn(call, database, load_and_verify.verify_database(database, missing))
-        has_checksums = any("checksum" in table for table in details.tables.values())
+        has_checksums = details.fingerprint.has_checksums
         by_content = has_checksums and not any(missing.values())
         compared = "row counts and checksums" if by_content else "row counts"
         call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
@@ -248,9 +248,11 @@ def planned_loads(plan: RestorePlan, cluster: Ref | None) -> list[LoadDatabase]:
     return [load for load in plan.steps_of(LoadDatabase) if load.cluster == cluster]
 
 
-def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str, dict[str, Any]]:
+def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str, DumpDetails]:
     """Return the details of the databases that ``planned_loads`` restore, by name."""
-    return {load.database: context.sources[load.source].details for load in planned_loads(context.plan, cluster)}
+    return {
+        load.database: DumpDetails.of(context.sources[load.source]) for load in planned_loads(context.plan, cluster)
+    }
 
 
 def pending_hosts(context: RestoreContext) -> tuple[str, ...]:

@@ -106,9 +106,9 @@ def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, .
     """Return the recorded row count of the table, or of each of its partitions."""
     tables = DumpDetails.of(source).tables
     counts = {
-        split_identifiers(key): table["rows"]
+        split_identifiers(key): table.rows
         for key, table in tables.items()
-        if name in map(split_identifiers, (key, *table.get("partition_of", ())))
+        if name in map(split_identifiers, (key, *table.partition_of))
     }
     if not counts:
         raise PreflightFailed(

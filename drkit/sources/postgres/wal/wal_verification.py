@@ -24,7 +24,7 @@ from drkit.common.errors import NoSuchPoint
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.details import DumpDetails, Fingerprint
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.replication import WalMark
@@ -198,10 +198,10 @@ def compare_with_dump(session: ManagedSession, details: DumpDetails) -> tuple[in
     skipped |= {name for (name,) in session.execute(f"{_TABLES} and relpersistence = 'u'")}
     expected = {name: table for name, table in details.tables.items() if name not in skipped}
     session.execute(set_statement(details.session, local=False))
-    checksums = any("checksum" in table for table in expected.values())
-    tables = fingerprints.take_fingerprint(session, checksums=checksums, original=details)["tables"]
+    checksums = details.fingerprint.has_checksums
+    tables = fingerprints.take_fingerprint(session, checksums=checksums, original=details).tables
     actual = {name: table for name, table in tables.items() if name not in skipped}
-    return len(expected), fingerprints.diff_fingerprints({"tables": expected}, {"tables": actual})
+    return len(expected), fingerprints.diff_fingerprints(Fingerprint(tables=expected), Fingerprint(tables=actual))
 
 
 def _changed_since(session: SqlSession, xmin: int) -> set[str]:
