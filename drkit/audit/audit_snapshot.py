@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
-from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.cluster.declared_patches import PatchResult
 from drkit.cluster.kube import fields
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.postgres_views import POOLER_LABEL
 from drkit.cluster.views.workload_views import WorkloadView
 from drkit.common.values import Ref
 from drkit.providers.power_control import BalancerCheck

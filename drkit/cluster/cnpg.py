@@ -10,14 +10,14 @@ from typing import Literal
 from urllib.parse import quote, urlencode
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
+from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.postgres_views import CLUSTER_LABEL, PostgresView
 from drkit.common.errors import KubeUnreachable, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
-CLUSTER_LABEL = "cnpg.io/cluster"
-POOLER_LABEL = "cnpg.io/poolerName"
 CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
 """How long to wait for a primary. A failover with default settings takes about a minute."""
@@ -40,8 +40,7 @@ class PostgresInstance:
 
 def list_clusters(kube: KubeApi) -> list[Ref]:
     """Return the clusters of all namespaces, or an empty list if CloudNativePG is not installed."""
-    objects = list_if_served(kube, f"{ROOT}/clusters")
-    return sorted(Ref(obj["metadata"]["namespace"], obj["metadata"]["name"]) for obj in objects)
+    return sorted(view.ref for view in PostgresView.read_all(kube))
 
 
 def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance:
@@ -96,7 +95,7 @@ def _current_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresI
     return choose_instance(cluster, *_get_cluster_and_pods(kube, cluster), preferred)
 
 
-def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[Object, list[Object]]:
+def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[PostgresView, list[PodView]]:
     namespace = quote(cluster.namespace, safe="")
     obj = get_if_exists(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
     if obj is None:
@@ -105,56 +104,46 @@ def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[Object, list[Obj
         )
     query = urlencode({"labelSelector": f"{CLUSTER_LABEL}={cluster.name}"})
     pods: list[Object] = kube.get(f"/api/v1/namespaces/{namespace}/pods?{query}")["items"] or []
-    return obj, pods
+    return PostgresView.of(obj), [PodView.of(pod) for pod in pods]
 
 
-def ready_instances(cluster: Ref, cluster_object: Object, pods: Iterable[Object]) -> list[PostgresInstance]:
+def ready_instances(cluster: Ref, view: PostgresView, pods: Iterable[PodView]) -> list[PostgresInstance]:
     """Return the ready instances sorted by name, without a primary that is being replaced."""
-    return _instances(cluster, cluster_object, pods, include_unready=False)
+    return _instances(cluster, view, pods, include_unready=False)
 
 
 def _instances(
-    cluster: Ref, cluster_object: Object, pods: Iterable[Object], *, include_unready: bool
+    cluster: Ref, view: PostgresView, pods: Iterable[PodView], *, include_unready: bool
 ) -> list[PostgresInstance]:
-    status = cluster_object.get("status") or {}
-    primary, settled = status.get("currentPrimary"), status.get("targetPrimary") == status.get("currentPrimary")
-    instance_names = status.get("instanceNames") or []
-    container_ids = {
-        pod["metadata"]["name"]: container
-        for pod in pods
-        if pod["metadata"]["name"] in instance_names
-        and (container := _container_id(pod, include_unready=include_unready))
-    }
     return [
-        PostgresInstance(cluster, name, "primary" if name == primary else "replica", container)
-        for name, container in sorted(container_ids.items())
-        if name != primary or settled
+        PostgresInstance(cluster, pod.name, "primary" if pod.name == view.current_primary else "replica", container)
+        for pod in sorted(pods, key=lambda pod: pod.name)
+        if pod.name in view.instance_names
+        and (pod.name != view.current_primary or view.primary)
+        and (container := _container_id(pod, include_unready=include_unready))
     ]
 
 
 def choose_instance(
-    cluster: Ref, cluster_object: Object, pods: Iterable[Object], preferred: Role
+    cluster: Ref, view: PostgresView, pods: Iterable[PodView], preferred: Role
 ) -> PostgresInstance | str:
     """Return an instance in the preferred role, else the primary, else the reason why there is none."""
-    status = cluster_object.get("status") or {}
-    primary, target = status.get("currentPrimary"), status.get("targetPrimary")
+    primary, target = view.current_primary, view.target_primary
     if not primary:
         return "it has no primary yet"
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
-    ready = ready_instances(cluster, cluster_object, pods)
+    ready = ready_instances(cluster, view, pods)
     candidates = [instance for role in (preferred, "primary") for instance in ready if instance.role == role]
     return candidates[0] if candidates else f"its primary {primary} is not ready"
 
 
-def _container_id(pod: Object, *, include_unready: bool) -> str:
+def _container_id(pod: PodView, *, include_unready: bool) -> str:
     """Return the id of the PostgreSQL container, or an empty string if the container is unusable."""
-    if pod["metadata"].get("deletionTimestamp"):
+    server = next((container for container in pod.containers if container.name == CONTAINER), None)
+    if server is None or pod.terminating:
         return ""
-    containers = fields.items(pod, "status", "containerStatuses")
-    server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
-    usable = server.get("ready") or (include_unready and "running" in (server.get("state") or {}))
-    return str(server.get("containerID", "")) if usable else ""
+    return server.id if server.ready or (include_unready and server.running is not None) else ""
 
 
 def volume_bytes(cluster: Object, section: str = "storage") -> int | None:

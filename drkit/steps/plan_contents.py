@@ -36,7 +36,7 @@ class PendingData:
     """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill.
 
     The workloads that use any of it stay suspended until the step ``resume-workloads``;
-    the module ``suspend_workloads`` finds them.
+    the module ``workloads_to_suspend`` finds them.
     """
 
     claims: list[Ref] = field(default_factory=list)

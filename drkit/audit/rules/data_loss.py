@@ -7,7 +7,7 @@ from typing import Final
 
 from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, runbook_path
-from drkit.cluster.cnpg import CLUSTER_LABEL
+from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.common.values import Ref
 from drkit.sources.kinds import KINDS
 

@@ -23,10 +23,9 @@ from drkit.audit.rules.rule import (
     shell_command,
     spec_fix,
 )
-from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.cluster.kube import fields
 from drkit.cluster.views.pod_view import BudgetView
-from drkit.cluster.views.postgres_views import PoolerView
+from drkit.cluster.views.postgres_views import POOLER_LABEL, PoolerView
 from drkit.cluster.views.view import LabelSelector
 from drkit.cluster.views.workload_views import DaemonSetView, WorkloadView
 

@@ -17,6 +17,15 @@ class OwnerReference(View):
     controller: bool = False
 
 
+class ContainerStatus(View):
+    """A container of a pod. Its ``id`` changes with every restart."""
+
+    name: str = ""
+    id: str = at("containerID", default="")
+    ready: bool = False
+    running: View | None = at("state.running", default=None)
+
+
 class PodView(ObjectView):
     """A pod. ``node`` is empty until it is scheduled."""
 
@@ -29,6 +38,7 @@ class PodView(ObjectView):
     grace_seconds: int = at("metadata.deletionGracePeriodSeconds", default=0)
     node: str = at("spec.nodeName", default="")
     phase: str = at("status.phase", default="")
+    containers: Items[ContainerStatus] = at("status.containerStatuses", default=())
 
     @property
     def has_ended(self) -> bool:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
 from drkit.cluster.kube.api import Object
 from drkit.cluster.views.pod_view import PodView
 from drkit.cluster.views.view import IsSet, Items, ObjectView, Strings, View, api_resource, at
 from drkit.common.values import Ref, Timestamp
 
+CLUSTER_LABEL = "cnpg.io/cluster"
+POOLER_LABEL = "cnpg.io/poolerName"
 HEALTHY_PHASE = "Cluster in healthy state"
 _SYNCHRONOUS = "spec.postgresql.synchronous"
 
@@ -40,6 +41,7 @@ class PostgresView(ObjectView):
 
     phase: str = at("status.phase", default="")
     ready_instances: int | None = at("status.readyInstances", default=None)
+    instance_names: Items[str] = at("status.instanceNames", default=())
     current_primary: str = at("status.currentPrimary", default="")
     current_primary_since: Timestamp | None = at("status.currentPrimaryTimestamp", default=None)
     target_primary: str = at("status.targetPrimary", default="")

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
-from drkit.cluster.cnpg import CLUSTER_LABEL
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, KubeApi, Object, list_if_served
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
+from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.common import process
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed

@@ -11,6 +11,8 @@ import pytest
 
 from drkit.cluster.cnpg import PostgresInstance, choose_instance, ready_instances
 from drkit.cluster.sql.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
+from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.postgres_views import PostgresView
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.kinds import find_kind
@@ -35,15 +37,19 @@ def cluster(primary: str = "main-db-1", target: str = "main-db-1") -> dict[str, 
     return {"status": {"currentPrimary": primary, "targetPrimary": target, "instanceNames": names}}
 
 
+def views(found: dict[str, Any], pods: list[dict[str, Any]]) -> tuple[PostgresView, list[PodView]]:
+    return PostgresView.of(found), [PodView.of(document) for document in pods]
+
+
 def test_primary_is_read_unless_a_requested_replica_is_ready() -> None:
     pods = [pod("main-db-1"), pod("main-db-2", ready=False), pod("main-db-3"), pod("main-db-1-initdb-x")]
-    assert choose_instance(MAIN, cluster(), pods, "primary") == PostgresInstance(
+    assert choose_instance(MAIN, *views(cluster(), pods), "primary") == PostgresInstance(
         MAIN, "main-db-1", "primary", "containerd://main-db-1"
     )
-    assert choose_instance(MAIN, cluster(), pods, "replica") == PostgresInstance(
+    assert choose_instance(MAIN, *views(cluster(), pods), "replica") == PostgresInstance(
         MAIN, "main-db-3", "replica", "containerd://main-db-3"
     )
-    fallback = choose_instance(MAIN, cluster(), pods[:2], "replica")
+    fallback = choose_instance(MAIN, *views(cluster(), pods[:2]), "replica")
     assert isinstance(fallback, PostgresInstance)
     assert fallback.role == "primary"
 
@@ -51,10 +57,10 @@ def test_primary_is_read_unless_a_requested_replica_is_ready() -> None:
 def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
     chosen = PostgresInstance(MAIN, "main-db-3", "replica", "containerd://main-db-3")
     pods = [pod("main-db-1"), pod("main-db-2"), pod("main-db-3")]
-    assert chosen in ready_instances(MAIN, cluster(), pods)
-    assert chosen not in ready_instances(MAIN, cluster("main-db-3", "main-db-3"), pods)
-    assert chosen not in ready_instances(MAIN, cluster(), pods[:2])
-    changing = ready_instances(MAIN, cluster(target="main-db-2"), pods)
+    assert chosen in ready_instances(MAIN, *views(cluster(), pods))
+    assert chosen not in ready_instances(MAIN, *views(cluster("main-db-3", "main-db-3"), pods))
+    assert chosen not in ready_instances(MAIN, *views(cluster(), pods[:2]))
+    changing = ready_instances(MAIN, *views(cluster(target="main-db-2"), pods))
     assert [instance.pod for instance in changing] == ["main-db-2", "main-db-3"]
 
 
@@ -69,7 +75,7 @@ def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
     ],
 )
 def test_no_instance_is_chosen_during_failover(found: dict[str, Any], pods: list[dict[str, Any]], message: str) -> None:
-    assert message in str(choose_instance(MAIN, found, pods, "primary"))
+    assert message in str(choose_instance(MAIN, *views(found, pods), "primary"))
 
 
 def test_only_queries_are_wrapped_to_return_json() -> None:

@@ -10,7 +10,7 @@ from drkit.cluster.kube.api import Object
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.suspend_workloads import find_volume_users
+from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
 from drkit.sources.volumes import volume_claims
 from drkit.sources.volumes.volume_steps import choose_node
 

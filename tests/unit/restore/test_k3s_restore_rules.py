@@ -12,7 +12,7 @@ from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode
-from drkit.sources.objects.restore.suspend_workloads import select_workloads
+from drkit.sources.objects.restore.workloads_to_suspend import select_workloads
 from tests.unit.restore.test_rewrite_config import (
     AGENT,
     CONFIG,

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object
-from drkit.sources.objects.restore import suspend_workloads
-from drkit.sources.objects.restore.suspend_workloads import (
+from drkit.sources.objects.restore import suspend_workloads, workloads_to_suspend
+from drkit.sources.objects.restore.database_clients import (
     DatabaseReferences,
     find_database_clients,
     find_database_references,
@@ -135,7 +135,7 @@ def test_cronjobs_poolers_database_clients_and_external_dns_are_suspended() -> N
     ]
     names = {("Job", "app", "migrate"), ("Deployment", "app", "web"), ("Deployment", "app", "of-an-operator")}
     names |= {("Deployment", "app", "pooler"), ("ReplicaSet", "app", "web-abc")}
-    chosen = suspend_workloads.select_workloads(objects, names)
+    chosen = workloads_to_suspend.select_workloads(objects, names)
     assert [obj["metadata"]["name"] for obj in chosen.workloads] == [
         "nightly",
         "nightly-1",

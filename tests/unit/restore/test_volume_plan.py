@@ -11,7 +11,7 @@ import pytest
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProviderVolume
-from drkit.sources.objects.restore.suspend_workloads import find_database_clients, find_database_references
+from drkit.sources.objects.restore.database_clients import find_database_clients, find_database_references
 from drkit.sources.volumes.volume_claims import NetworkVolume
 from drkit.sources.volumes.volume_steps import LoadVolume, VerifyVolume
 from drkit.steps.executor import ready_steps

@@ -19,14 +19,11 @@ from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_gen
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.suspend_workloads import (
     controller_identity,
-    find_database_clients,
-    find_database_references,
-    find_volume_users,
     pod_spec,
     scale_to_zero_patch,
-    select_workloads,
     suspend_patch,
 )
+from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
 from drkit.sources.volumes.volume_claims import affinity_hosts, find_uncovered_volumes
 from drkit.vault.points.descriptor import UncoveredVolume
 
@@ -218,11 +215,7 @@ def _recorded_claims(objects: ObjectsByKind, request: CleanupRequest) -> dict[st
 
 
 def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
-    workloads = [workload for kind in WORKLOADS for workload in objects[kind]]
-    references = find_database_references(objects[CLUSTERS], objects[POOLERS], objects[SECRETS], request.hosts)
-    dependents = find_database_clients(workloads, references, objects[CONFIG_MAPS], objects[SECRETS])
-    dependents |= find_volume_users(workloads, request.restored_claims)
-    selection = select_workloads([*workloads, *objects[POOLERS]], dependents)
+    selection = workloads_to_suspend(objects, request.hosts, request.restored_claims)
     kinds = {kind.kind: kind for kind in SUSPENDABLE_KINDS}
     for workload in selection.workloads:
         yield from _patch(kinds[workload["kind"]], workload, suspend_patch(workload))

@@ -30,14 +30,8 @@ from drkit.sources.objects.restore.object_selection import (
     select_objects,
     spool_objects,
 )
-from drkit.sources.objects.restore.suspend_workloads import (
-    ObjectIdentity,
-    find_database_clients,
-    find_database_references,
-    find_volume_users,
-    object_identity,
-    select_workloads,
-)
+from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity
+from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RestoreContext
 from drkit.target.machines import TargetMachines
@@ -125,18 +119,14 @@ class BackedUpObjects:
         )
 
     def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:
-        """Return the workloads that must not start before the data is restored.
-
-        Args:
-            hosts: the host names of external databases.
-            claims: the claims whose files will be restored.
-        """
-        clusters, poolers = self.of_kinds(stale_objects.CLUSTERS), self.of_kinds(stale_objects.POOLERS)
-        secrets = self.of_kinds(stale_objects.SECRETS)
-        workloads = self.of_kinds(*stale_objects.WORKLOADS)
-        references = find_database_references(clusters, poolers, secrets, hosts)
-        dependents = find_database_clients(workloads, references, self.of_kinds(stale_objects.CONFIG_MAPS), secrets)
-        selected = select_workloads(workloads, dependents | find_volume_users(workloads, claims))
+        """Return the result of the function ``workloads_to_suspend`` for the backed-up objects."""
+        kinds = (
+            *stale_objects.SUSPENDABLE_KINDS,
+            stale_objects.CLUSTERS,
+            stale_objects.SECRETS,
+            stale_objects.CONFIG_MAPS,
+        )
+        selected = workloads_to_suspend({kind: self.of_kinds(kind) for kind in kinds}, hosts, claims)
         return frozenset(object_identity(workload) for workload in (*selected.workloads, *selected.replica_sets))
 
     def rehearsal_filter(self, provider_labels: Mapping[str, str]) -> RehearsalFilter:

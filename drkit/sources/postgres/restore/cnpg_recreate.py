@@ -19,9 +19,10 @@ from typing import Any
 from urllib.parse import quote
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresInstance
+from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
+from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
