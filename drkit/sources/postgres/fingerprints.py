@@ -158,9 +158,8 @@ def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowT
         checksum = totals[table.name].checksum
         optional = {key: getattr(table, key) for key in ("generated", "nullable", "unchecked", "partition_of")}
         optional["checksum"] = None if checksum is None else f"{_CHECKSUM_PREFIX}{checksum}"
-        stored = {
-            key: value for key, value in optional.items() if value
-        }  # a descriptor has only the fields that are set
+        # A descriptor has only the fields that are set.
+        stored = {key: value for key, value in optional.items() if value}
         result[table.name] = TableFingerprint(rows=totals[table.name].rows, **stored)
     return result
 

@@ -17,6 +17,7 @@ from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import strip_generated_fields
+from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
@@ -188,7 +189,7 @@ def find_incompatibilities(cluster: Object, databases: Mapping[str, DumpDetails]
     reasons = []
     cluster_major = postgres_major(cluster)
     for name, details in sorted(databases.items()):
-        dump_major = int(details.versions.postgresql.partition(".")[0] or 0)
+        dump_major = major_version(details.versions.postgresql)
         if cluster_major is not None and cluster_major < dump_major:
             reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
     needed = sum(details.disk_bytes for details in databases.values())

@@ -367,7 +367,7 @@ class _DatabaseLoad:
             is_partial = self.resumed and find_marker(session)
             if not is_partial:
                 has_objects = self.resumed and system_catalog.list_user_objects(session)
-                if has_objects and not fingerprints.compare_restored(session, DumpDetails.of(self.database.source)):
+                if has_objects and not fingerprints.compare_restored(session, self.database.details):
                     return LoadResult()
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
@@ -401,7 +401,7 @@ class _DatabaseLoad:
         _require_complete(self.server, load.result.refused, strict=self.strict)
 
     def _major(self, session: SqlSession) -> int:
-        return max(system_catalog.server_major(session), client_major(DumpDetails.of(self.database.source)))
+        return max(system_catalog.server_major(session), client_major(self.database.details))
 
     @contextmanager
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TypeVar
 
 from drkit.cluster import cnpg
@@ -60,7 +61,7 @@ class TargetDatabase:
     destination: RestoreDestination
     source: SourceEntry
 
-    @property
+    @cached_property
     def details(self) -> DumpDetails:
         return DumpDetails.of(self.source)
 
