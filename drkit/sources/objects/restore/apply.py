@@ -36,8 +36,6 @@ ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
 
 STALL_SECONDS: Final = 60.0
 
-_CONTROLLER_SECONDS: Final = 20.0
-"""How long limits wait for controllers to create pods and bind claims. Binding is retried every 15 s."""
 _EXEMPTION_SECONDS: Final = 5.0
 """How long the API server may take to notice a changed Namespace or CRD."""
 
@@ -172,7 +170,7 @@ class _ApplyRun:
 
     def await_controllers(self) -> None:
         namespaces = {entry.namespace for entry in self._in_phase(ApplyPhase.LIMITS)}
-        readiness.wait_for_controllers(self._api, namespaces, _CONTROLLER_SECONDS)
+        readiness.wait_for_controllers(self._api, namespaces)
 
     def attach_owners(self) -> None:
         """Restore owner references before webhooks can block that. CloudNativePG's have to wait for the databases."""

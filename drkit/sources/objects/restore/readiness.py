@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from drkit.cluster.kube import fields
@@ -15,9 +15,14 @@ from drkit.sources.objects.restore.object_selection import (
     ObjectEntry,
     parse_k3s_components,
 )
+from drkit.sources.volumes.volume_claims import is_bound
 
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"
+_POD_SECONDS: Final = 20.0
+"""Admission control may refuse a pod for good."""
+_BINDING_SECONDS: Final = 120.0
+"""The controller often loses a race with its own update of a new volume, and tries again only every 15 s."""
 
 
 def read_k3s_components(api: KubeApi) -> K3sComponents:
@@ -84,26 +89,28 @@ def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: fl
     return poll_with_backoff(check_again, seconds=seconds)
 
 
-def wait_for_controllers(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
-    """Wait at most ``seconds`` until pods are created and claims are bound. A limit can forbid both."""
-    busy = list(namespaces)
-
-    def check_again() -> list[str]:
-        busy[:] = [namespace for namespace in busy if _has_pending_work(api, namespace)]
-        return busy
-
-    poll_with_backoff(check_again, seconds=seconds)
+def wait_for_controllers(api: KubeApi, namespaces: Collection[str]) -> None:
+    """Wait until pods are created and claims are bound. A limit can forbid both."""
+    poll_with_backoff(lambda: [name for name in namespaces if _has_missing_pods(api, name)], seconds=_POD_SECONDS)
+    poll_with_backoff(lambda: [name for name in namespaces if _awaits_binding(api, name)], seconds=_BINDING_SECONDS)
 
 
-def _has_pending_work(api: KubeApi, namespace: str) -> bool:
-    has_missing_pods = any(
+def _has_missing_pods(api: KubeApi, namespace: str) -> bool:
+    return any(
         fields.integer(obj, "status", "replicas") < fields.integer(obj, "spec", "replicas")
         for plural in ("deployments", "statefulsets")
         for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
     )
-    return has_missing_pods or any(
-        fields.text(claim, "spec", "volumeName") and fields.text(claim, "status", "phase") == "Pending"
-        for claim in list_if_served(api, f"{_NAMESPACES}/{namespace}/persistentvolumeclaims")
+
+
+def _awaits_binding(api: KubeApi, namespace: str) -> bool:
+    """Return whether a claim is pending although its volume is reserved for it."""
+    claims = list_if_served(api, f"{_NAMESPACES}/{namespace}/persistentvolumeclaims")
+    pending = [claim for claim in claims if fields.text(claim, "status", "phase") == "Pending"]
+    return bool(pending) and any(
+        fields.text(claim, "spec", "volumeName") == fields.name(volume) and is_bound(claim, volume)
+        for volume in list_if_served(api, "/api/v1/persistentvolumes")
+        for claim in pending
     )
 
 
