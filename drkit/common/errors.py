@@ -77,6 +77,10 @@ class SourceInterrupted(SourceFailed):
     transient = True
 
 
+class Stalled(SourceFailed):
+    """The work on one source made no progress, and was canceled."""
+
+
 class BackupFailed(DrkitError):
     """Every source failed: nothing was sealed."""
 

@@ -23,11 +23,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import IO
 from weakref import WeakKeyDictionary
 
+from drkit.common import watchdog
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import mask, mask_credentials
 from drkit.common.streams import widen_pipe, write_all
@@ -137,7 +139,9 @@ def spawn(  # noqa: PLR0913 - the options of Popen
             _children.add(child)
             return child
 
+    watchdog.raise_if_canceled()
     child = _spawner.submit(start).result()
+    watchdog.current_watchdog().handlers[child] = partial(_terminate, child, _STOP_SECONDS)
     _starts[child] = name or argv[0].rpartition("/")[2], time.monotonic()
     # Mask first: a quoted or shortened secret would no longer match.
     words = (word if len(word) <= _MAX_LOGGED_ARGUMENT else f"{word[:40]}…" for word in map(mask_credentials, argv))
@@ -159,6 +163,7 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
     """Stop tracking a child that has been waited for."""
     with _children_lock:
         _children.discard(child)
+    watchdog.current_watchdog().handlers.pop(child, None)
     if start := _starts.pop(child, None):
         program, seconds = start[0], time.monotonic() - start[1]
         _logger.info("process %d: %s exited with %s after %.2f s", child.pid, program, child.returncode, seconds)
@@ -166,6 +171,15 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
 
 def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
     """Send SIGTERM so that ``child`` can release its locks, then SIGKILL after ``grace_period`` seconds."""
+    _terminate(child, grace_period)
+    for stream in (child.stdin, child.stdout, child.stderr):
+        if stream is not None:
+            with suppress(OSError):
+                stream.close()
+    untrack(child)
+
+
+def _terminate(child: subprocess.Popen[bytes], grace_period: float) -> None:
     if child.poll() is None:
         # Signal the process group to reach grandchildren such as ssh.
         with suppress(ProcessLookupError):
@@ -176,11 +190,6 @@ def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
             child.wait()
-    for stream in (child.stdin, child.stdout, child.stderr):
-        if stream is not None:
-            with suppress(OSError):
-                stream.close()
-    untrack(child)
 
 
 def add_stop_handler(handler: Callable[[], None]) -> None:
@@ -199,11 +208,17 @@ def remove_stop_handler(handler: Callable[[], None]) -> None:
 
 @contextmanager
 def cancel_on_stop(cancel: Callable[[], None]) -> Iterator[None]:
-    """Call ``cancel`` if the block outlasts ``stop_all`` by a second. A block that starts later may be a cleanup."""
+    """Call ``cancel`` if the block outlasts ``stop_all`` by a second, or if its watchdog cancels the work.
+
+    A block that starts after ``stop_all`` may be a cleanup.
+    """
+    watchdog.raise_if_canceled()
     token = object()
     try:
         _waits[token] = cancel
-        yield
+        with watchdog.on_cancel(cancel):
+            yield
+        watchdog.note_progress()
     finally:
         _waits.pop(token, None)
 
@@ -239,7 +254,7 @@ def stop_all() -> None:
 @contextmanager
 def thread_pool(workers: int, name: str) -> Iterator[ThreadPoolExecutor]:
     """Yield a pool whose tasks run programs. An interrupt in the block stops them, because the pool waits for them."""
-    with ThreadPoolExecutor(workers, name) as pool:
+    with ThreadPoolExecutor(workers, name, watchdog.current_watchdog().adopt_thread) as pool:
         try:
             yield pool
         except KeyboardInterrupt:
@@ -285,6 +300,7 @@ def pause(seconds: float) -> None:
         time.sleep(seconds)
     elif _stopping.wait(seconds):
         raise KeyboardInterrupt
+    watchdog.raise_if_canceled()
 
 
 def allow_spawning() -> None:

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
 
+from drkit.common import watchdog
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.tar import TarInput
 
@@ -50,11 +51,13 @@ class PipeReader:
     """A reader for a program's output."""
 
     def __init__(self, fd: int) -> None:
-        self._fd = fd
+        self._fd, self._watchdog = fd, watchdog.current_watchdog()
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end."""
-        return os.read(self._fd, min(size, _BLOCK))
+        block = os.read(self._fd, min(size, _BLOCK))
+        self._watchdog.note_progress(len(block))
+        return block
 
 
 class ReadAhead:
@@ -187,9 +190,8 @@ def filter_output(producer: AbstractContextManager[ProcessOutput], prepare: Prep
         # The program's pipe is closed when it is stopped, while the thread may still be reading.
         incoming = os.dup(output.fileno())
         stack.callback(os.close, incoming)
-        with background_stream(
-            lambda write: work(PipeReader(incoming), write), output.terminate, output.finish
-        ) as stream:
+        reader = PipeReader(incoming)
+        with background_stream(lambda write: work(reader, write), output.terminate, output.finish) as stream:
             yield stream
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sized
 from typing import TypeVar
 
-from drkit.common import process
+from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
@@ -60,7 +60,8 @@ def poll(read: Callable[[], T], *, until: Callable[[T], object] = bool, seconds:
     """
     deadline = time.monotonic() + seconds
     while not until(value := read()) and (remaining := deadline - time.monotonic()) > 0:
-        process.pause(min(interval, remaining))
+        with watchdog.own_deadline():
+            process.pause(min(interval, remaining))
     return value
 
 

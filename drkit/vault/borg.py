@@ -19,7 +19,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
-from drkit.common import errors, host_keys, process, state
+from drkit.common import errors, host_keys, process, state, watchdog
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import VaultConfig
@@ -385,7 +385,8 @@ class BorgVault:
     def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
-            result = process.run([*BORG, *arguments], name="borg", deadline=timeout, env=env, pass_fds=fds)
+            with watchdog.own_deadline():
+                result = process.run([*BORG, *arguments], name="borg", deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not borg_command.succeeded(result.status):

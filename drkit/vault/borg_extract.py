@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Callable
 
-from drkit.common import errors, process
+from drkit.common import errors, process, watchdog
 from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command
 from drkit.vault.vault import STALL_SECONDS
@@ -36,7 +36,8 @@ class Extraction:
 
     def read(self, size: int) -> bytes:
         try:
-            block = self._output.read(size, timeout=self._timeout)
+            with watchdog.own_deadline():
+                block = self._output.read(size, timeout=self._timeout)
         except TimeoutError as timeout:
             message = f"vault {self._vault}: no data received for {self._timeout:.0f} s"
             raise errors.VaultConnectionLost(message) from timeout

@@ -25,7 +25,7 @@ from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
 from drkit import __version__
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.kubeconfig import ApiAccess, CredentialProvider, official_client
-from drkit.common import process
+from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import KubeUnreachable
 from drkit.common.text_format import join_host_port
@@ -245,12 +245,14 @@ class HttpTransport:
         self, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None, max_bytes: int
     ) -> tuple[KubeResponse, str]:
         self._rate_limiter.wait()
+        watchdog.raise_if_canceled()
         if process.is_stopping():
             raise KeyboardInterrupt
         with self._lock:
             client = self._client = self._client or self._create_client()
         with self._call(client, method, path, headers, body) as response:
             content = _read_body(response, max_bytes)
+        watchdog.note_progress()
         return KubeResponse(response.status, content), response.headers.get("Retry-After", "")
 
     @contextmanager

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from typing import IO, Protocol
 
-from drkit.common import process
+from drkit.common import process, watchdog
 from drkit.common.errors import NodeUnreachable, SourceFailed
 from drkit.common.process import Completed, DeadlineExceeded
 from drkit.common.redaction import mask
@@ -322,6 +322,12 @@ class WatchedProcess:
         if result.status != 0:
             raise SourceFailed(f"{self._program} ended with status {result.status}\n{process.tail(result.stderr)}")
 
+    def disconnect(self) -> None:
+        """End the session with the node, whose watcher then terminates the program. Thread-safe."""
+        self._stdin.close()
+        if not isinstance(self._child, subprocess.Popen):  # a local child is the watcher itself
+            self._child.kill()
+
     def terminate(self) -> None:
         with suppress(OSError):
             self._stdin.close()
@@ -359,14 +365,21 @@ class WatchedNode(ABC):
             NodeUnreachable: the node is unreachable or untrusted.
         """
 
+    @contextmanager
+    def _running(self, argv: Sequence[str], size: int, deadline: float | None) -> Iterator[WatchedProcess]:
+        watchdog.raise_if_canceled()
+        with closing(self._start(argv, size, deadline)) as running, watchdog.on_cancel(running.disconnect):
+            yield running
+        watchdog.note_progress()
+
     def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
-        with closing(self._start(argv, len(stdin), deadline)) as running:
+        with self._running(argv, len(stdin), deadline) as running:
             running.feed(stdin)
             return running.collect(deadline)
 
     @contextmanager
     def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
-        with closing(self._start(argv, 0, None)) as running:
+        with self._running(argv, 0, None) as running:
             yield running
 
     def read(self, path: str) -> bytes | None:
@@ -386,7 +399,7 @@ class WatchedNode(ABC):
             raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
 
     def _feed(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
-        with closing(self._start(argv, size, None)) as running:
+        with self._running(argv, size, None) as running:
             running.feed_all(blocks, size)
             return running.collect(MAX_RUN_SECONDS)
 

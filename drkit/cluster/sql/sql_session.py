@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.sql.sql_text import public_messages, public_reason
+from drkit.common import watchdog
 from drkit.common.errors import SourceFailed
 
 Row = tuple[Any, ...]
@@ -302,6 +303,7 @@ class PsqlSession:
     def _check_status(self, status: str, marker: str) -> None:
         _, failed, *state = status.split()  # no SQLSTATE if the connection was lost
         message = list(iter(self._read_line, marker))
+        watchdog.note_progress()
         if failed != "false":
             raise StatementFailed("\n".join(message), "".join(state), lost=not state)
 
@@ -322,6 +324,7 @@ class PsqlSession:
             if not block:
                 raise self._exit_error()
             self._bytes_left -= len(block)
+            watchdog.note_progress(len(block))
             if self._bytes_left < 0:
                 raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
             self._rest.append(block)

@@ -37,6 +37,7 @@ from drkit.common.config.sections import (
     VaultName,
     VolumeSelector,
 )
+from drkit.common.config.time_formats import Seconds
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
@@ -63,6 +64,8 @@ class Config(Model):
     fingerprints: Literal["rows", "content"] = "rows"
     """What a restore compares for each table: the row count, or also a checksum of the content."""
     shrinkage: ShrinkageSettings = ShrinkageSettings()
+    stall_timeout: Annotated[Seconds, Field(gt=0)] = 900.0
+    """How long one source may make no progress before it fails. A load gets this time again for each 100 MB."""
     staging: Path | None = None
     """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
@@ -94,6 +97,10 @@ class Config(Model):
     def wal_databases(self) -> list[Database]:
         """The entries of ``databases`` whose WAL is archived: those with ``continuous: true``."""
         return [entry for entry in self.databases if entry.continuous]
+
+    def stall_seconds(self, size: int) -> float:
+        """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""
+        return self.stall_timeout * (1 + size / 100e6)
 
     def with_wal_vault(self) -> Self:
         """Add the vault ``wal`` if it is needed and not configured: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""

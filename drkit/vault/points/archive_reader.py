@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any
 
+from drkit.common import watchdog
 from drkit.common.errors import NoSuchPoint, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.common.progress import Task
 from drkit.vault.points.descriptor import SourceEntry
@@ -53,6 +54,8 @@ def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Gene
             pending = block
             digest.update(block)
             size += len(block)
+            watchdog.note_progress()
+            watchdog.raise_if_canceled()
             if task is not None:
                 task.update(size, source.size)
         verify_checksum(source, size, digest.hexdigest())
@@ -89,6 +92,8 @@ class ChecksumReader:
             VerificationFailed: the archive does not match its size or checksum.
         """
         block = self._reader.read(size)
+        watchdog.note_progress()
+        watchdog.raise_if_canceled()
         self._count += len(block)
         self._digest.update(block)
         if self._count > self._source.size or (size and not block):

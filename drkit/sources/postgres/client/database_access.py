@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
 from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
-from drkit.common import process
+from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
@@ -92,7 +92,8 @@ class PsycopgSession:
         import psycopg  # noqa: PLC0415 - slow import
 
         try:
-            _scan(self._connection.pgconn, scan)
+            with process.cancel_on_stop(self.cancel):
+                _scan(self._connection.pgconn, scan)
         except psycopg.Error as error:
             raise StatementFailed(str(error), error.sqlstate or "") from None  # the cause may quote rows
 
@@ -113,6 +114,7 @@ def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
         poll.register(libpq.socket, event)
         poll.poll()
         libpq.consume_input()
+        watchdog.note_progress()
 
     libpq.send_query(scan.statement.encode())
     while libpq.flush():
@@ -226,7 +228,8 @@ class NetworkDatabase:
         argv = [program, "--format=directory", f"--jobs={_JOBS}", "--compress=0", f"--file={dump}", *arguments]
         child = self._spawn(argv)
         try:
-            LocalDumpProcess(child, self.display_name, Path(program).name).finish()
+            with watchdog.measured_by(lambda: sum(file.stat().st_size for file in dump.glob("*"))):
+                LocalDumpProcess(child, self.display_name, Path(program).name).finish()
         finally:
             process.stop(child)
         # A reproducible archive lets the vault deduplicate an unchanged database.
