@@ -14,7 +14,15 @@ from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.config.sections import DATABASES
-from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.errors import (
+    DrkitError,
+    NoRepository,
+    NoSuchPoint,
+    VaultFull,
+    VaultReadOnly,
+    VerificationFailed,
+    WrongKey,
+)
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.streams import MemoryStream
@@ -93,6 +101,8 @@ class VerifyRun:
             with self._reporter.task(f"borg check of vault {name}"), self._collect_or_skip(f"vault {name}"):
                 try:
                     self._vaults[name].check()
+                except (VaultFull, VaultReadOnly) as error:  # borg check writes, but the archives can be read
+                    self.access_errors.append(error)
                 except DrkitError:
                     self._suspect_vaults.add(name)
                     raise

@@ -172,6 +172,12 @@ class VaultConnectionLost(VaultUnreachable):
     """An established connection to the vault was lost."""
 
 
+class VaultReadOnly(VaultUnreachable):
+    """The vault cannot be written to."""
+
+    transient = False
+
+
 class VaultFull(DrkitError):
     """The vault's disk or quota is full."""
 

@@ -46,6 +46,8 @@ _KEY_ITERATIONS = 100_000
 _FREE_SPACE_DIVISOR = 50
 """Reserves 2 % of a local disk, up to the limit below, so that a full vault can still be pruned."""
 _MAX_FREE_SPACE_BYTES = 2 * 1024**3
+_MIN_FREE_SPACE_BYTES = 10**7
+"""Borg refuses a smaller reserve."""
 _NEARLY_FULL_BYTES = 64 * 1024**2
 """Not zero: Borg removes its temporary files when a write fails."""
 
@@ -169,7 +171,8 @@ class BorgVault:
         if not self.repository.url.startswith("ssh://"):
             total = shutil.disk_usage(self.repository.url).total
             spare = min(total // _FREE_SPACE_DIVISOR, _MAX_FREE_SPACE_BYTES)
-            self._call(borg_command.set_additional_free_space(self.repository, spare))
+            if spare >= _MIN_FREE_SPACE_BYTES:
+                self._call(borg_command.set_additional_free_space(self.repository, spare))
         return True
 
     def archives(self) -> tuple[Archive, ...]:

@@ -282,9 +282,16 @@ _RULES = (
     _Rule(
         errors.VaultFull,
         "is full",
-        "free space (`drkit prune`) or enlarge the storage; nothing half-written is kept",
+        "restores still work; enlarge the storage, or free space: drkit runbook vault-does-not-open",
         frozenset({14, 20}),
-        ("No space left on device", "Errno 28", "Disk quota exceeded", "StorageQuotaExceeded", "InsufficientFreeSpace"),
+        (
+            "No space left on device",
+            "Errno 28",
+            "Disk quota exceeded",
+            "Disc quota exceeded",
+            "StorageQuotaExceeded",
+            "InsufficientFreeSpace",
+        ),
     ),
     _Rule(
         errors.HostKeyError,
@@ -299,10 +306,16 @@ _RULES = (
         frozenset({40, 41, 42, 43, 44, 45, 47, 50, 51, 52, 53}),
     ),
     _Rule(
+        errors.VaultReadOnly,
+        "is read-only",
+        "make it writable; restores work without that",
+        frozenset({72}),
+    ),
+    _Rule(
         errors.VaultLocked,
         "is locked by another process",
         "wait for it, or raise lock_wait; if you are sure that the process is dead: drkit runbook vault-does-not-open",
-        frozenset({70, 71, 72, 73}),
+        frozenset({70, 71, 73}),
     ),
     _Rule(
         errors.VaultUnreachable,

@@ -13,6 +13,7 @@ import fcntl
 import json
 import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -46,8 +47,9 @@ def ownership_locks(cache_directory: Path, url: str) -> Iterator[list[int]]:
     with ExitStack() as stack:
         handles = [stack.enter_context((cache_directory / "drkit.lock").open("a+b")).fileno()]
         if state.try_lock(handles[0]):
-            for directory in cache_directory.glob("*/"):
-                _remove_locks(directory, host_prefix="")
+            for directory in filter(Path.is_dir, cache_directory.iterdir()):
+                shutil.rmtree(directory / "lock.exclusive", ignore_errors=True)
+                (directory / "lock.roster").unlink(missing_ok=True)
         fcntl.flock(handles[0], fcntl.LOCK_SH)
         if not url.startswith("ssh://") and os.access(f"{url}/", os.R_OK):
             repository = stack.enter_context(state.open_directory(Path(url).resolve()))

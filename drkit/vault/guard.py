@@ -7,11 +7,16 @@ connection differently, so the check must run inside the process that reads or w
 - The id must be the one that this machine recorded when it first opened the vault's address.
 - The id must be the one in the key. This needs no record, so it also holds on a blank machine and at a new address.
 
+It also reads a full or read-only repository without a lock, frees the space of an archive that did not fit, and
+rebuilds a damaged cache.
+
 Borg has no option for this, so the program wraps methods of Borg 1.4. If one is missing, every call fails.
 """
 
 import gc
 import os
+import re
+import shutil
 import sys
 import tempfile
 import time
@@ -27,6 +32,11 @@ NONCES_PER_SECOND = 2**31
 """More than Borg can use: it reserves 2**28 for each run and each 4 GiB."""
 _MAX_CLOCK_NONCE = 2**63
 """The year 2106. A wrong clock must not use up the 64 bits."""
+
+
+_MAX_PENDING_ERRORS = 1000
+_READING_COMMANDS = frozenset({"list", "extract"})
+_NOT_WRITABLE = re.compile(r"No space left on device|Dis[ck] quota exceeded|Read-only file system|Permission denied")
 
 
 def _refuse(status: int, reason: str) -> NoReturn:
@@ -89,19 +99,90 @@ def _skip_past_nonces(nonces: Any) -> None:
     nonces.manifest_nonce = max(nonces.manifest_nonce, by_clock)
 
 
+def _read_without_lock_if_unwritable(repository_class: Any) -> None:
+    """Do without the lock: a writer could not get it either, and drkit checks what it reads against checksums."""
+    original = repository_class.open
+
+    def open_repository(repository: Any, *arguments: Any, **options: Any) -> Any:
+        try:
+            return original(repository, *arguments, **options)
+        except Exception as error:
+            if not _is_unwritable(error):
+                raise
+        return original(repository, *arguments, **{**options, "lock": False})
+
+    repository_class.open = open_repository
+
+
+def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> None:
+    """Discard a transaction that has filled the server's disk, where no later Borg could even create its lock.
+
+    The server removes uncommitted data when the next transaction begins, here by deleting an object that is missing.
+    """
+    original = remote_class.__exit__
+
+    def leave(repository: Any, error_class: Any, error: Any, traceback: Any) -> Any:
+        for _ in range(_MAX_PENDING_ERRORS if error and _is_unwritable(error) else 0):
+            try:
+                repository.rollback()
+                repository.delete(bytes([255]) * 32)
+            except remote_class.RPCError:
+                continue  # the late answer to an earlier write
+            except not_found:
+                break
+        return original(repository, error_class, error, traceback)
+
+    remote_class.__exit__ = leave
+
+
+def _is_unwritable(error: Exception) -> bool:
+    return bool(_NOT_WRITABLE.search(str(getattr(error, "exception_full", error))))
+
+
+def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tuple[type[Exception], ...]) -> None:
+    """Replace a cache that does not open. The replay check and the encryption counter are in another directory."""
+    original_open = cache_class.open
+
+    def exists(config: Any) -> bool:
+        """Readers use only the cache's config file, and do without it."""
+        with suppress(Exception):
+            config.load()
+            return True
+        return False
+
+    def open_cache(cache: Any) -> None:
+        try:
+            original_open(cache)
+        except Exception as error:
+            if isinstance(error, lock_errors) or _is_unwritable(error):
+                raise
+            cache.cache_config.close()
+            shutil.rmtree(cache.path)
+            cache.create()
+            original_open(cache)
+
+    cache_class.open, config_class.exists = open_cache, exists
+
+
 def main() -> None:
     """Run Borg's command line with the checks."""
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
-    from borg import archiver, cache, remote, repository  # noqa: PLC0415 - drkit imports only the constants
+    from borg import archiver, cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
 
     gc.freeze()
     gc.enable()
     _check_when_opened(repository.Repository)
     _check_when_opened(remote.RemoteRepository)
     _check_when_unlocked(cache.SecurityManager)
+    _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
     del sys.argv[0]
+    if sys.argv[1] in _READING_COMMANDS:
+        _read_without_lock_if_unwritable(repository.Repository)
+        _read_without_lock_if_unwritable(remote.RemoteRepository)
+    elif sys.argv[1] in {"create", "import-tar"}:
+        _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
     with suppress(OSError):
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
     archiver.main()
