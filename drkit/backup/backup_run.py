@@ -15,9 +15,10 @@ from drkit.common.errors import BackupFailed, ConfigurationError, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
+from drkit.common.watchdog import Watchdog
 from drkit.sources.kinds import KINDS, continuous_archives, discover_sources, kind_of
 from drkit.steps.continuous_archive import StreamBackup
-from drkit.steps.source import Source
+from drkit.steps.source import Source, run_isolated
 from drkit.steps.source_discovery import DiscoveryCall, start_discovery
 from drkit.vault.points.descriptor import UncoveredVolume
 from drkit.vault.site import Site
@@ -124,8 +125,9 @@ def _find_uncovered(
     discovery: DiscoveryCall, sources: Sequence[Source], scope: str
 ) -> tuple[list[UncoveredVolume], list[str]]:
     """Return the volumes that no source backs up, or else a warning."""
+    uncovered = (volume for kind in KINDS.values() for volume in kind.find_uncovered(discovery, sources))
     try:
-        return [volume for kind in KINDS.values() for volume in kind.find_uncovered(discovery, sources)], []
+        return run_isolated(Watchdog(discovery.config.stall_timeout), lambda: list(uncovered)), []
     except SourceFailed as error:
         # A namespaced account cannot list volumes. The cluster's backup reports them anyway.
         return [], [] if scope == DATABASES else [f"cannot determine which volumes are not backed up: {error.message}"]

@@ -16,6 +16,7 @@ from threading import Lock
 
 from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
+from drkit.backup.descriptor_budget import make_room
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.sealing import Seal, review_point
 from drkit.backup.store_sources import VaultWriter
@@ -26,14 +27,16 @@ from drkit.common.errors import BackupFailed, DrkitError, Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
+from drkit.common.text_format import first_lines, shorten
 from drkit.steps.source import Source
 from drkit.vault.points import archive_names, selection, signing
-from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry, UncoveredVolume
+from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry, UncoveredVolume
 from drkit.vault.points.missing_archives import describe_unreadable_records, record_sealed_point, records_for_descriptor
 from drkit.vault.points.signing import Signer
 from drkit.vault.site import Site
 from drkit.vault.vault import VaultListing
 
+_MAX_WARNINGS = 500
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)
 
@@ -128,7 +131,7 @@ class _NewPoint:
             self._remove_own_archives()
             self._remove_markers(vaults)
             raise Interrupted("interrupted; the archives of this run were removed") from None
-        self._remove_markers(name for name in vaults if not self._writers[name].vault_is_full)
+        self._remove_markers(name for name in vaults if not self._writers[name].ran_out_of_space)
 
     def _begin(self, created: datetime) -> None:
         """Choose the point id and start preparing the first archives while the vaults are opened."""
@@ -138,12 +141,12 @@ class _NewPoint:
         self._writers = {
             name: VaultWriter(
                 self._vaults[name],
-                self._cluster,
                 self._id,
                 [source for source in sources if name in source.vaults],
                 source_locks,
                 self._clock,
                 self._reporter,
+                config=self._config,
             )
             for name in dict.fromkeys(name for source in sources for name in source.vaults)
         }
@@ -217,7 +220,7 @@ class _NewPoint:
             finished=self._clock.now().replace(microsecond=0),
             sources=entries,
             versions={"drkit": __version__},
-            warnings=tuple(self._warnings),
+            warnings=tuple(map(shorten, first_lines(self._warnings, _MAX_WARNINGS))),
             volumes=tuple(uncovered),
             earlier=records_for_descriptor((self._vaults[name] for name in sorted(used_vaults)), self._cluster),
         )
@@ -227,9 +230,15 @@ class _NewPoint:
         used_vaults = {entry.vault for entry in draft.sources if entry.stored}
         vaults = [self._vaults[name] for name in sorted(used_vaults)]
         empty = [name for name in used_vaults if ready[name].empty]
-        reviewed = review_point(self._config, draft, vaults, self._reporter, empty=empty)
-        sealed = reviewed.descriptor
-        seal = sealing.sign_descriptor(sealed, signer)
+        while True:
+            reviewed = review_point(self._config, draft, vaults, self._reporter, empty=empty)
+            sealed = reviewed.descriptor
+            try:
+                seal = sealing.sign_descriptor(sealed, signer)
+                break
+            except DescriptorTooLarge as error:
+                draft, failed = make_room(draft, error)
+                self._reporter.warn(f"{failed.name}: {failed.error}")
 
         def seal_vault(name: str) -> None:
             self._seal_in(self._writers[name], sealed, seal)

@@ -10,19 +10,20 @@ import io
 import os
 import select
 import threading
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+from drkit.backup.descriptor_budget import require_valid_details
 from drkit.common import process
 from drkit.common.clock import Clock
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, SourceFailed
-from drkit.steps.source import Source, SourceStream
-from drkit.vault.vault import STALL_SECONDS
+from drkit.common.watchdog import Watchdog
+from drkit.steps.source import Source, run_isolated
 
 SMALL_SOURCE_BYTES = 8 * 1024**2
 """The size of the largest small source. Transferring it takes about as long as one Borg call does without any data."""
@@ -33,6 +34,69 @@ A dump blocks ALTER TABLE in its database, and a waiting ALTER TABLE blocks all 
 """
 _BLOCK_BYTES = 256 * 1024
 _POLL_MILLISECONDS = 200
+_MAX_CREDITED_BYTES = 10**9
+"""A large source gets more time to finish, but must not be able to buy the whole night with junk."""
+T = TypeVar("T")
+
+
+class SourceReader:
+    """The only caller of a source during a backup. Each call has a deadline, and fails with ``SourceFailed``."""
+
+    def __init__(self, source: Source, config: Config) -> None:
+        self.watchdog = Watchdog(config.stall_timeout)
+        self.details: dict[str, Any] = {}
+        """Valid after ``finish``."""
+        self._source, self._config = source, config
+        self._resources = ExitStack()
+        self._size = 0
+
+    def read_head(self) -> bytes:
+        """Open the source. Read to its end, or until it has yielded more than a small source can have."""
+        return self._run(self._read_head)
+
+    def _read_head(self) -> bytes:
+        with ExitStack() as stack:
+            self._stream = stack.enter_context(self._source.open())
+            self.watchdog.note_progress()
+            head, poll = io.BytesIO(), select.poll()
+            poll.register(self.fileno(), select.POLLIN)
+            while head.tell() <= SMALL_SOURCE_BYTES:
+                process.pause(0)  # ends on a shutdown or a cancellation
+                if poll.poll(_POLL_MILLISECONDS):
+                    if not head.write(os.read(self.fileno(), _BLOCK_BYTES)):
+                        break
+                    self.note_size(head.tell())
+            self._resources = stack.pop_all()
+        return head.getvalue()
+
+    def note_size(self, size: int) -> None:
+        """Record how many bytes of the source have been read."""
+        self.watchdog.note_progress(max(0, size - self._size))
+        self._size = size
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
+
+    def finish(self) -> None:
+        self.watchdog.seconds = self._config.stall_seconds(min(self._size, _MAX_CREDITED_BYTES))
+        self._run(self._stream.finish)
+        self.details = self._run(self._stream.details)
+        require_valid_details(self._source, self.details)
+
+    def close(self) -> None:
+        """Release the source. Data that is complete stays valid even if that fails."""
+        try:
+            run_isolated(Watchdog(self._config.stall_timeout), self._resources.close)
+        except DrkitError:
+            self.watchdog.cancel()
+
+    def _run(self, work: Callable[[], T]) -> T:
+        try:
+            return run_isolated(self.watchdog, work)
+        except SourceFailed:
+            raise
+        except DrkitError as error:  # any other class would count as a failure of the vault
+            raise SourceFailed(error.message, error.hint, transient=error.transient) from error
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +117,7 @@ class LargeSource:
     source: Source
     head: bytes
     """The bytes that were already read from ``stream``."""
-    stream: SourceStream
+    stream: SourceReader
     resources: ExitStack
     started: datetime
     waiting_since: float
@@ -80,7 +144,10 @@ class SourceOpener:
         source_locks: Mapping[str, threading.Lock],
         clock: Clock,
         prepare: PrepareArchive,
+        config: Config,
     ) -> None:
+        self._config = config
+        self._reading: SourceReader | None = None
         self._sources, self._source_locks, self._clock, self._prepare = sources, source_locks, clock, prepare
         self._pool = ThreadPoolExecutor(1, "open source")
         self._closed = threading.Event()
@@ -110,6 +177,8 @@ class SourceOpener:
     def close(self) -> None:
         """Close a source that was prefetched in vain."""
         self._closed.set()
+        if self._prefetched and self._reading:
+            self._reading.watchdog.cancel()
         self._pool.shutdown()
         while self._prefetched:
             _close_unused(self._prefetched.popitem()[1])
@@ -129,13 +198,15 @@ class SourceOpener:
         with ExitStack() as stack:
             stack.enter_context(self._source_locks[source.name])
             started = self._clock.now()
-            stream = stack.enter_context(source.open())
-            head = self._read_head(stream.fileno())
+            stream = self._reading = stack.enter_context(closing(SourceReader(source, self._config)))
+            if self._closed.is_set():
+                raise SourceFailed("the source is no longer needed")
+            head = stream.read_head()
             large = len(head) > SMALL_SOURCE_BYTES
             self._prepare(source, large=large)
             if not large:
                 stream.finish()
-                details, ended = stream.details(), self._clock.now()
+                details, ended = stream.details, self._clock.now()
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
             return LargeSource(
                 source=source,
@@ -146,27 +217,7 @@ class SourceOpener:
                 waiting_since=self._clock.monotonic(),
             )
 
-    def _read_head(self, fd: int) -> bytes:
-        """Read to the end of the stream, or until it has yielded more than a small source can have."""
-        head, last_data_at = io.BytesIO(), time.monotonic()
-        poll = select.poll()
-        poll.register(fd, select.POLLIN)
-        while head.tell() <= SMALL_SOURCE_BYTES:
-            if process.is_stopping():
-                raise KeyboardInterrupt
-            if self._closed.is_set():
-                raise SourceFailed("the source is no longer needed")
-            if poll.poll(_POLL_MILLISECONDS):
-                if not (block := os.read(fd, _BLOCK_BYTES)):
-                    break
-                head.write(block)
-                last_data_at = time.monotonic()
-            elif time.monotonic() - last_data_at > STALL_SECONDS:
-                raise SourceFailed(f"no data received for {STALL_SECONDS:.0f} s", "test the connection: drkit check")
-        return head.getvalue()
-
 
 def _close_unused(opening: Future[SmallSource | LargeSource]) -> None:
     if opening.exception() is None and isinstance(opened := opening.result(), LargeSource):
-        with suppress(DrkitError):
-            opened.resources.close()
+        opened.resources.close()

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from drkit.common.findings import Finding, Severity
-from drkit.common.text_format import join_truncated, printable
+from drkit.common.text_format import join_truncated, printable, shorten
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.steps.source_kind import Counts
 from drkit.vault.points.descriptor import Shrinkage, SourceEntry
@@ -58,7 +58,7 @@ def detect_shrinkage(
             before, after = counts[key], current.get(key, 0)
             if _is_halved(unit, before, after) and not _is_halved(unit, before, previous[key]):
                 falling.remove(key)
-                lost.append(f"{item or 'total'}: {before} → {after} {unit}")
+                lost.append(f"{shorten(item, 200) or 'total'}: {before} → {after} {unit}")
         if lost:
             yield Shrinkage(
                 source=source.name, vault=source.vault, last_good=point, description=join_truncated(lost, _MAX_SHOWN)

@@ -10,12 +10,12 @@ What happens if a source, such as a database dump, is interrupted:
 - ``SourceInterrupted`` means that the cause is transient: PostgreSQL restarted or failed over, or tables were locked.
   The source is read again from its start, after each of ``RETRY_DELAYS``.
 - After any other error, or the last retry, the source's entry has the status ``FAILED``, and the others continue.
+  That includes a source that makes no progress, and one that does not fit into the vault.
 """
 
 from __future__ import annotations
 
 import hashlib
-import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
@@ -25,6 +25,7 @@ from typing import Any
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.common import process
 from drkit.common.clock import Clock
+from drkit.common.config.model import Config
 from drkit.common.errors import (
     DrkitError,
     NoRepository,
@@ -35,7 +36,7 @@ from drkit.common.errors import (
     VaultFull,
 )
 from drkit.common.progress import Reporter, Task
-from drkit.common.text_format import first_lines, join_truncated
+from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.sources.kinds import kind_of
 from drkit.steps.source import Details, Source
 from drkit.vault.local_state import missing_repository_error
@@ -48,8 +49,8 @@ RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)
 """Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
 """The small sources in memory are stored once they reach this size."""
-_MAX_SHOWN = 3
-_SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost)
+_MAX_SHOWN, _MAX_WARNINGS = 3, 50
+_SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost, VaultFull)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
 
 
@@ -59,12 +60,13 @@ class VaultWriter:
     def __init__(
         self,
         vault: Vault,
-        cluster: str,
         point: str,
         sources: Sequence[Source],
         source_locks: Mapping[str, Lock],
         clock: Clock,
         reporter: Reporter,
+        *,
+        config: Config,
     ) -> None:
         self.vault = vault
         self.archives: list[str] = []
@@ -73,13 +75,15 @@ class VaultWriter:
         """The error that made the vault unusable for this run."""
         self.error_to_report: DrkitError | None = None
         """The error that failed all remaining sources. The run reports it once."""
+        self.ran_out_of_space = False
+        """Whether the next run has to remove unsealed archives, or Borg's checkpoints."""
         self.attempted = False
         self.transient = True
         """Whether all errors so far were transient."""
         self.warnings: list[str] = []
-        self._cluster, self._point, self._sources = cluster, point, sources
+        self._cluster, self._point, self._sources = archive_names.slug(config.cluster.name), point, sources
         self._clock, self._reporter = clock, reporter
-        self._opener = SourceOpener(sources, source_locks, clock, self._prepare)
+        self._opener = SourceOpener(sources, source_locks, clock, self._prepare, config)
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
         self._shared_number = 1
@@ -124,11 +128,12 @@ class VaultWriter:
     def report_failure(self, source: Source, error: DrkitError, started: datetime | None = None) -> SourceEntry:
         """Warn the user of a failed source and return its descriptor entry."""
         self.transient = self.transient and error.transient
+        self.ran_out_of_space |= isinstance(error, VaultFull)
         if error is self.vault_error or not started:
             self.error_to_report = error
         elif not process.is_stopping():
             self._reporter.warn(f"{self._label(source)}: {error.message_with_hint}")
-        return self._new_entry(source, started, self._clock.now()).replace(status=FAILED, error=error.message)
+        return self._new_entry(source, started, self._clock.now()).replace(status=FAILED, error=shorten(error.message))
 
     def _new_entry(self, source: Source, started: datetime | None, ended: datetime) -> SourceEntry:
         return SourceEntry(
@@ -180,9 +185,6 @@ class VaultWriter:
             self._entries[source.name] = self.report_failure(source, error, started)
         except DrkitError as error:
             self._entries[source.name] = self.report_failure(source, self._give_up_vault(error), started)
-        except Exception as error:  # noqa: BLE001 - a defect in one source must not keep the others from being saved
-            self._reporter.warn("".join(traceback.format_exception(error)))
-            self._entries[source.name] = self.report_failure(source, SourceFailed(f"unexpected: {error!r}"), started)
 
     def _back_up(self, position: int) -> None:
         source = self._sources[position]
@@ -198,15 +200,17 @@ class VaultWriter:
         def progress(count: int) -> None:
             self._opener.prefetch(position + 1)  # only now that data is flowing, so that this source is not delayed
             task.update(count)
+            large.stream.note_size(count)
 
         source, name = large.source, self._own_archive_name(large.source)
         with closing(large.resources):
-            stored = self.vault.store(
-                name, large.stream, file_name=source.file_name, head=large.head, progress=progress
+            stored = large.stream.watchdog.run_here(
+                lambda: self.vault.store(
+                    name, large.stream, file_name=source.file_name, head=large.head, progress=progress
+                )
             )
             self.archives.append(name)
-            details = large.stream.details()
-        return self._describe(source, details, large.started, self._clock.now()).replace(
+        return self._describe(source, large.stream.details, large.started, self._clock.now()).replace(
             archive=name,
             archive_id=stored.archive.archive_id,
             size=stored.size,
@@ -257,10 +261,10 @@ class VaultWriter:
     def _describe(self, source: Source, details: dict[str, Any], started: datetime, ended: datetime) -> SourceEntry:
         """Report the warnings of a stored source, and return its entry without the archive's fields."""
         entry = self._new_entry(source, started, ended).replace(file=source.file_name, details=details)
-        for text in kind_of(entry).warnings(entry):
+        for text in map(shorten, first_lines([*kind_of(entry).warnings(entry)], _MAX_WARNINGS)):
             self.warnings.append(text)
             self._reporter.warn(text)
-        if error := _describe_unreadable(Details.of(entry).unreadable):
+        if error := shorten(_describe_unreadable(Details.of(entry).unreadable)):
             self._reporter.warn(f"{self._label(source)}: {error}")
             return entry.replace(status=PARTIAL, error=error)
         return entry

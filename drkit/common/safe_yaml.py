@@ -11,6 +11,7 @@ from typing import Any
 from ruamel.yaml import YAML
 from ruamel.yaml.composer import Composer
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
+from ruamel.yaml.nodes import MappingNode, SequenceNode
 
 MAX_DEPTH = 32
 MAX_VALUES = 50_000
@@ -41,6 +42,8 @@ class _BoundedComposer(Composer):
             raise OutOfBounds(problem, self.parser.peek_event().start_mark)
         node = super().compose_node(parent, index)
         self._nesting -= 1
+        if self._nesting == 0:  # before merge keys are expanded
+            _check_limits(node, 0, [2 * MAX_VALUES])
         return node
 
 
@@ -56,7 +59,7 @@ def load(text: str | bytes, loader: YAML) -> Any:
     loader.Composer = _BoundedComposer
     try:
         document = loader.load(text)
-    except (RecursionError, ValueError, LookupError, TypeError, AttributeError) as error:
+    except (RecursionError, ValueError, LookupError, TypeError, AttributeError, AssertionError, OverflowError) as error:
         # ruamel.yaml raises built-in errors for some inputs, such as an integer without digits.
         raise YAMLError((str(error).splitlines() or ["malformed"])[0]) from None
     _check_limits(document, 0, [MAX_VALUES])
@@ -70,6 +73,10 @@ def _check_limits(value: Any, depth: int, budget: list[int]) -> None:
         raise OutOfBounds(f"{_TOO_MANY} after expanding aliases")
     if depth > MAX_DEPTH:
         raise OutOfBounds(f"{_TOO_DEEP} after expanding aliases")
+    if isinstance(value, MappingNode):
+        value = [node for pair in value.value for node in pair]
+    elif isinstance(value, SequenceNode):
+        value = value.value
     if isinstance(value, dict | list):
         for child in value.values() if isinstance(value, dict) else value:
             _check_limits(child, depth + 1, budget)

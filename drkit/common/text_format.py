@@ -7,6 +7,8 @@ import os
 import re
 from collections.abc import Sequence
 
+from drkit.common.redaction import mask
+
 _MIN_WRAPPED_COLUMN = 24
 _COMMAND_START = r"""
     (?: drkit[ ](?:audit|backup|check|cronjobs|drill|harden|init|keys|metrics|notify|points|prune|restore|runbook
@@ -86,6 +88,12 @@ def printable_lines(text: str) -> str:
 def printable(text: str) -> str:
     """Replace control characters, so that names from a cluster or vault cannot manipulate the terminal."""
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
+
+
+def shorten(text: str, limit: int = 2000) -> str:
+    """Return untrusted text as valid Unicode of limited length. Both ends stay, because errors often come last."""
+    text = mask(text).encode(errors="backslashreplace").decode()  # a truncated secret would no longer match
+    return text if len(text) <= limit else f"{text[: limit // 2]}…{text[1 - limit // 2 :]}"
 
 
 def printable_json(document: object, *, indent: int | None = 2) -> str:

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TypeVar
 
@@ -58,7 +58,10 @@ class Watchdog:
         self.note_progress()
         threading.Thread(target=run_work, name="watched work", daemon=True).start()
         try:
-            with own_deadline(), on_cancel(self.cancel):
+            with ExitStack() as outer:
+                if _current.get() is not self:
+                    outer.enter_context(own_deadline())
+                    outer.enter_context(on_cancel(self.cancel))
                 while not ended.wait(_POLL_SECONDS):
                     self.require_progress()
         except BaseException:
@@ -72,6 +75,17 @@ class Watchdog:
     def adopt_thread(self) -> None:
         """Count what the calling thread does from now on as part of the work."""
         _current.set(self)
+
+    def run_here(self, work: Callable[[], T]) -> T:
+        """Run work in the calling thread, which must call ``require_progress`` while it waits."""
+        token = _current.set(self)
+        try:
+            return work()
+        except Stalled:
+            self.cancel()
+            raise
+        finally:
+            _current.reset(token)
 
     def note_progress(self, size: int = _PROGRESS_BYTES) -> None:
         self._bytes += size
@@ -106,6 +120,11 @@ def _call_handler(handler: Callable[[], object]) -> None:
 def current_watchdog() -> Watchdog:
     """Return the watchdog of this thread's work, or one that nothing watches."""
     return _current.get() or Watchdog(float("inf"))
+
+
+def is_watched() -> bool:
+    """Return whether this thread's work has a watchdog."""
+    return _current.get() is not None
 
 
 def note_progress(size: int = _PROGRESS_BYTES) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CLUSTER, DATABASES
+from drkit.common.errors import SourceFailed
 from drkit.common.progress import Reporter
+from drkit.common.watchdog import Watchdog
 from drkit.sources.commands.kind import Commands
 from drkit.sources.k3s.kind import Datastore, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
 from drkit.steps.continuous_archive import ContinuousArchive, ContinuousStatus
-from drkit.steps.source import Details, Source
+from drkit.steps.source import Details, Source, UnavailableSource, run_isolated
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import SourceKind
 from drkit.vault.points.descriptor import SourceEntry
@@ -35,6 +39,7 @@ KINDS: dict[str, SourceKind[Any]] = {
     )
 }
 """In the order in which they are backed up."""
+_MAX_NAME_LENGTH = 400
 
 
 class _UnknownKind(SourceKind[Details]):
@@ -56,7 +61,24 @@ def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
 
 def discover_sources(call: DiscoveryCall) -> list[Source]:
     """Return the sources of all kinds; see ``SourceKind.discover``."""
-    return [source for kind in KINDS.values() for source in kind.discover(call)]
+    return [_with_valid_name(source) for kind in KINDS.values() for source in _discover(kind, call)]
+
+
+def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
+    try:
+        return run_isolated(Watchdog(call.config.stall_timeout), partial(kind.discover, call))
+    except SourceFailed as error:
+        vaults = call.config.vaults_for_group(kind.traits.group) or tuple(call.config.vaults)
+        return [UnavailableSource(kind.name, error, vaults[:1])]
+
+
+def _with_valid_name(source: Source) -> Source:
+    name = source.name[:_MAX_NAME_LENGTH].encode(errors="backslashreplace").decode()
+    if name == source.name:
+        return source
+    return UnavailableSource(
+        name, SourceFailed("its name is too long, or is not valid UTF-8", "rename it"), source.vaults
+    )
 
 
 def database_kinds() -> list[str]:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, Self
+from typing import Any, ClassVar, Protocol, Self, TypeVar
 
-from drkit.common.errors import VerificationFailed
+from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.common.progress import unexpected_error
+from drkit.common.text_format import shorten
 from drkit.common.values import Value, to_document
+from drkit.common.watchdog import Watchdog
 from drkit.vault.points.descriptor import SourceEntry
+
+T = TypeVar("T")
 
 
 class Details(Value):
@@ -113,3 +119,34 @@ class Source(Protocol):
             SourceFailed: the source cannot be read.
         """
         ...
+
+
+@dataclass(frozen=True)
+class UnavailableSource:
+    """Stands for sources that could not be listed, and reports the reason when it is opened."""
+
+    name: str
+    error: SourceFailed
+    vaults: Sequence[str]
+    file_name: str = "unavailable"
+
+    @property
+    def kind(self) -> str:
+        return self.name.partition("/")[0]
+
+    def open(self) -> AbstractContextManager[SourceStream]:
+        raise self.error
+
+
+def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
+    """Do the work of one source. Whatever the source does, this returns or raises a short ``DrkitError``."""
+    try:
+        return watchdog.run(work)
+    except DrkitError as error:
+        error.replace_message(shorten(error.message, 8000))
+        raise
+    except (OSError, DeadlineExceeded) as error:
+        raise SourceFailed(shorten(str(error))) from error
+    except Exception as error:
+        defect = unexpected_error(error)
+        raise SourceFailed(shorten(defect.message), defect.hint) from error

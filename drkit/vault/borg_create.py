@@ -10,13 +10,14 @@ import os
 import select
 import socket
 import subprocess
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import IO
 
-from drkit.common import process
+from drkit.common import process, watchdog
 from drkit.common.errors import VaultConnectionLost
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
@@ -156,11 +157,7 @@ class ArchiveCreation(ArchiveProcess):
         timeout, started = lock_wait + STALL_SECONDS, False
         with suppress(ConnectionError):
             while True:
-                self._control.settimeout(timeout)
-                try:
-                    report = self._control.recv(256)
-                except TimeoutError as error:
-                    raise VaultConnectionLost(f"made no progress for {timeout:.0f} s") from error
+                report = self._next_report(stream if started else None, timeout)
                 if not report:  # Borg and the gate have exited
                     break
                 timeout, started = STALL_SECONDS, True
@@ -171,3 +168,22 @@ class ArchiveCreation(ArchiveProcess):
                     self._control.send(gate.COMMIT)
                     return TransferResult(int(count), digest, started=True)
         return TransferResult(0, "", started=started)
+
+    def _next_report(self, stream: ArchiveInput | None, timeout: float) -> bytes:
+        """Wait for the gate. While the stream has no data, the source's deadline applies instead of the vault's."""
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline:
+            if stream and watchdog.is_watched() and not _is_readable(stream.fileno(), seconds=0):
+                watchdog.current_watchdog().require_progress()
+                deadline = time.monotonic() + timeout
+            else:
+                watchdog.note_progress()
+            if _is_readable(self._control.fileno(), seconds=0.2):
+                return self._control.recv(256)
+        raise VaultConnectionLost(f"made no progress for {timeout:.0f} s")
+
+
+def _is_readable(fd: int, *, seconds: float) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(seconds * 1000))

@@ -92,7 +92,7 @@ def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small_d
     assert not site.vault.exists()
 
 
-def test_full_vault_seals_nothing_and_a_smaller_backup_succeeds(
+def test_source_that_does_not_fit_into_the_vault_fails_alone(
     site: Site, database: Callable[..., str], small_database: str, lab_directory: Path
 ) -> None:
     bulky = database(LARGE_TABLE_SQL + "insert into bulky select id, reverse(content) from bulky;")
@@ -102,8 +102,8 @@ def test_full_vault_seals_nothing_and_a_smaller_backup_succeeds(
         site.write({"shop": small_database, "bulky": bulky}, url=box.url("db"), vault=ssh_options(box))
         result = site.run("backup", expect=3)
         assert "full" in result.err
-        assert "nothing was sealed" in result.err
-        assert site.points() == []
+        (point,) = site.points()
+        assert [source["name"] for source in point["sources"] if source["status"] != "ok"] == ["database/bulky"]
         site.write({"shop": small_database}, url=box.url("db"), vault=ssh_options(box))
         site.run("backup")
         site.run("verify", "--deep")

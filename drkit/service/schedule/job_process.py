@@ -15,10 +15,12 @@ from pathlib import Path
 
 from drkit.common import process, progress, shutdown
 from drkit.service.monitor.job_events import JobOutcome
+from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES
 
 GRACE_SECONDS = 120.0
 """How long an interrupted command may take to clean up."""
-_MAX_STDOUT_BYTES = 8 * 1024 * 1024
+_MAX_STDOUT_BYTES = 2 * MAX_DESCRIPTOR_BYTES
+"""The result of a backup includes its descriptor."""
 _MAX_LINE_BYTES = 16 * 1024
 _BLOCK_BYTES = 64 * 1024
 _MAX_DRAIN_BLOCKS = 32
@@ -73,6 +75,8 @@ def run_job_process(
     status = child.returncode
     outcome = JobOutcome.DONE if status == 0 else (stop_reason or JobOutcome.FAILED)
     _, last_message, _ = progress.parse_log_line(supervisor.last_line)
+    if outcome is JobOutcome.DONE and len(supervisor.stdout) == _MAX_STDOUT_BYTES:  # it may have reported a loss
+        return JobProcessResult(JobOutcome.FAILED, 1, b"", "its result is too large to read; run the command by hand")
     return JobProcessResult(outcome, status, bytes(supervisor.stdout), last_message)
 
 

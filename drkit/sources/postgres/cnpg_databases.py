@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
+from functools import partial
 from typing import Any
 
 from drkit.cluster import cnpg
@@ -19,12 +19,13 @@ from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
+from drkit.common.watchdog import Watchdog
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump
-from drkit.steps.source import Source, SourceStream
+from drkit.steps.source import Source, SourceStream, run_isolated
 
 _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4
@@ -289,9 +290,14 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
     checksums = config.fingerprints == "content"
 
     def discover(cluster: Ref) -> list[Source]:
-        return _discover_sources(kube, cluster, entries.get(cluster), checksums=checksums)
+        entry = entries.get(cluster)
+        try:
+            connectable = run_isolated(Watchdog(config.stall_timeout), partial(list_databases, kube, cluster))
+        except SourceFailed as error:
+            return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
+        return _cluster_sources(kube, cluster, entry, connectable, checksums=checksums)
 
-    with ThreadPoolExecutor(_MAX_WORKERS, "find databases") as pool:
+    with process.thread_pool(_MAX_WORKERS, "find databases") as pool:
         return [source for group in pool.map(discover, clusters) for source in group]
 
 
@@ -304,11 +310,9 @@ def _list_clusters(kube: KubeClient, entries: Collection[Ref]) -> list[Ref]:
         raise
 
 
-def _discover_sources(kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, *, checksums: bool) -> list[Source]:
-    try:
-        connectable = list_databases(kube, cluster)
-    except SourceFailed as error:
-        return [FailedSource(f"database/{cluster}", cluster, error, vaults=_vaults(entry))]
+def _cluster_sources(
+    kube: KubeClient, cluster: Ref, entry: CnpgDatabase | None, connectable: Mapping[str, bool], *, checksums: bool
+) -> list[Source]:
     names = [*connectable] if entry is None or entry.databases is None else entry.databases
     read_from: Role = "primary" if entry is None else entry.read_from
     vaults = _vaults(entry)

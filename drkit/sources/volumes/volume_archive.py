@@ -63,9 +63,14 @@ errors=$(printf '%s\n' "$messages" | grep -v -e '^$' -e 'No such file or directo
 if [ "$errors" ] || [ "$status" -gt 2 ]; then printf '%s\n' "$errors" | head -c 4000 >&2; exit 1; fi
 """
 )
+# A directory that was moved has a new ctime. One that only got or lost an entry also has a new mtime.
 _CHANGED_FILES_SCRIPT = r"""
 export LC_ALL=C
-cd -- "$1" && find . -xdev '(' -newermt "@$2" -o -newerct "@$2" ')' ! -type d -print0 | head -c 100000
+cd -- "$1" && find . -xdev -mindepth 1 -newerct "@$2" '(' ! -type d -o ! -newermt "@$2" ')' -print0 | head -c 100000
+"""
+_NESTED_MOUNTS_SCRIPT = r"""
+export LC_ALL=C
+cd -- "$1" && find . -xdev -type d -printf '%D %p\0' | sed -z "/^$(stat -c %d .) /d; s/^[0-9]* //" | head -c 100000
 """
 # A new ext4 file system has lost+found.
 _CONTENTS = "find . -xdev -mindepth 1 ! -path ./lost+found ! -path './lost+found/*'"
@@ -155,6 +160,11 @@ exec unshare --mount sh -c "$confine" sh "$path" "$@"
 def archive_command(path: str) -> list[str]:
     """Return the command that writes a tar of a directory to stdout, staying in one file system."""
     return ["sh", "-c", _ARCHIVE_SCRIPT, "sh", path, "."]
+
+
+def nested_mounts_command(path: str) -> list[str]:
+    """Return the command that prints the directories whose content an archive leaves out, separated by NUL."""
+    return ["sh", "-c", _NESTED_MOUNTS_SCRIPT, "sh", path]
 
 
 def changed_files_command(path: str, since: str) -> list[str]:

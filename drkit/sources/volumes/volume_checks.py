@@ -20,7 +20,9 @@ def check_volumes(config: Config, api: KubeApi) -> str:
     """Locate the selected claims. Access to their nodes has its own checks."""
     sources = claim_sources(config.volumes, api, lambda _: None)
     if not sources:
-        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
+        raise SourceFailed(
+            "volumes: no bound claim has these labels", "list the claims: kubectl get pvc -A --show-labels"
+        )
     return "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,7 +21,7 @@ from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSour
 from drkit.sources.volumes import volume_archive, volume_claims
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
-from drkit.steps.source import Source, SourceStream
+from drkit.steps.source import Source, SourceStream, UnavailableSource
 from drkit.vault.points.descriptor import UncoveredVolume
 
 KIND = "volumes"
@@ -86,7 +86,7 @@ def _output_or_empty(node: Node, argv: list[str]) -> bytes:
 
 @dataclass(frozen=True)
 class _VolumeStream:
-    """A volume archive that warns of files that changed while they were read."""
+    """A volume archive that warns of what it may be missing."""
 
     stream: FilteredStream
     name: str
@@ -100,29 +100,28 @@ class _VolumeStream:
     def finish(self) -> None:
         self.stream.finish()
         self.directory.require_mounted()
-        command = volume_archive.changed_files_command(self.directory.path, self.started)
-        output = _output_or_empty(self.directory.node, command)
-        changed = [path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path]
-        if changed:
-            listed = join_truncated([volume_archive.printable_name(path) for path in changed], _MAX_SHOWN)
-            self.facts["warnings"] = [f"{self.name}: written to while it was read: {listed}"]
+        changed = volume_archive.changed_files_command(self.directory.path, self.started)
+        mounted = volume_archive.nested_mounts_command(self.directory.path)
+        if warnings := [
+            *self._name_paths(changed, "written to while it was read"),
+            *self._name_paths(mounted, "on another file system, and not backed up"),
+        ]:
+            self.facts["warnings"] = warnings
+
+    def _name_paths(self, command: list[str], problem: str) -> Iterator[str]:
+        try:
+            output = _output_or_empty(self.directory.node, command)
+        except SourceFailed as error:  # the archive is complete, and worth more than the warning
+            yield f"{self.name}: cannot tell what was {problem}: {error.message}"
+            return
+        if paths := [
+            path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path
+        ]:
+            listed = join_truncated([volume_archive.printable_name(path) for path in paths], _MAX_SHOWN)
+            yield f"{self.name}: {problem}: {listed}"
 
     def details(self) -> dict[str, Any]:
         return {**self.facts, **self.stream.details()}
-
-
-@dataclass(frozen=True)
-class FailedVolumeSource:
-    """A placeholder that reports that the configured claims could not be listed."""
-
-    name: str
-    error: SourceFailed
-    vaults: Sequence[str]
-    kind: str = KIND
-    file_name: str = "volume.tar"
-
-    def open(self) -> AbstractContextManager[SourceStream]:
-        raise self.error
 
 
 def volume_sources(entries: Sequence[VolumeSelector], api: KubeApi, node: Callable[[str], Node | None]) -> list[Source]:
@@ -130,7 +129,7 @@ def volume_sources(entries: Sequence[VolumeSelector], api: KubeApi, node: Callab
     try:
         return list(claim_sources(entries, api, node))
     except SourceFailed as error:
-        return [FailedVolumeSource(_source_name(entry), error, tuple(entry.vaults)) for entry in entries]
+        return [UnavailableSource(_source_name(entry), error, tuple(entry.vaults)) for entry in entries]
 
 
 def claim_sources(

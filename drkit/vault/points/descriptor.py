@@ -45,6 +45,17 @@ READ = "read"
 """A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
 
 
+class DescriptorTooLarge(BackupFailed):
+    """A reader would refuse the descriptor or, with ``in_summary``, its summary."""
+
+    def __init__(self, sources: int, *, in_summary: bool) -> None:
+        super().__init__(
+            f"{sources} sources are too many for one recovery point",
+            "back the databases up under several cluster names, each with a drkit.yaml of its own",
+        )
+        self.in_summary = in_summary
+
+
 class FileLocation(NamedTuple):
     """Where a source or a descriptor is stored. ``path`` is empty if the archive holds nothing else."""
 
@@ -222,10 +233,13 @@ def canonical_json(value: Any) -> bytes:
 
 
 def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
-    """Return the signed full text."""
+    """Return the signed full text, or raise ``DescriptorTooLarge``."""
     body = {**to_document(descriptor), "complete": descriptor.complete}
     document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical_json(body))}
-    return (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
+    text = (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
+    if len(text) > MAX_DESCRIPTOR_BYTES:
+        raise DescriptorTooLarge(len(descriptor.sources), in_summary=False)
+    return text
 
 
 def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> Descriptor:
@@ -312,25 +326,17 @@ def encode_summary(descriptor: Descriptor, full_text: bytes, signer: Signer) -> 
     """Return the signed summary as an archive comment.
 
     Raises:
-        BackupFailed: the point has more sources than fit in a comment (about 2,000).
+        DescriptorTooLarge: the point has more sources than fit in a comment (about 2,000).
     """
-    for omitted in (frozenset(), _OPTIONAL_SUMMARY_FIELDS):
-        comment = _pack_summary(descriptor, full_text, signer, omitted)
-        if len(comment) <= _MAX_COMMENT_BYTES:
-            return comment
-    raise BackupFailed(
-        f"{len(descriptor.sources)} sources are too many for one recovery point",
-        "back the databases up under several cluster names, each with a drkit.yaml of its own",
-    )
-
-
-def _pack_summary(descriptor: Descriptor, full_text: bytes, signer: Signer, omitted: frozenset[str]) -> str:
     summary = descriptor.summarize(hashlib.sha256(full_text).hexdigest())
-    in_each = {"__all__": set(omitted)}
-    document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
-    body = canonical_json({**document, "format": FORMAT, "key": signer.public})
-    packed = base64.urlsafe_b64encode(zlib.compress(body, 9)).decode()
-    return f"{_SUMMARY_MARKER}.{packed}.{signer.sign(body)}"
+    for omitted in (frozenset(), _OPTIONAL_SUMMARY_FIELDS):
+        in_each = {"__all__": set(omitted)}
+        document = summary.model_dump(exclude_defaults=True, exclude={"sources": in_each, "shrinkage": in_each})
+        body = canonical_json({**document, "format": FORMAT, "key": signer.public})
+        comment = f"{_SUMMARY_MARKER}.{base64.urlsafe_b64encode(zlib.compress(body, 9)).decode()}.{signer.sign(body)}"
+        if len(comment) <= _MAX_COMMENT_BYTES and len(body) < _MAX_SUMMARY_BYTES:
+            return comment
+    raise DescriptorTooLarge(len(descriptor.sources), in_summary=True)
 
 
 def decode_summary(comment: str, verifier: Verifier) -> Summary:

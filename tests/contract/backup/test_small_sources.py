@@ -27,6 +27,7 @@ from drkit.common.errors import (
     VaultUnreachable,
 )
 from drkit.common.streams import background_stream
+from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.vault import StoredFiles
@@ -140,15 +141,48 @@ def test_source_that_fails_midway_leaves_no_file_and_costs_no_other_source(vault
         assert b"half" not in reader.read(1000)
 
 
-def test_stalled_source_fails_alone(vaults: Vaults, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(open_sources, "STALL_SECONDS", 0.0)
-    stalled, other = back_up(vaults, [SilentSource(), *sources_of(20)]).sources
-    assert (stalled.error, other.ok) == ("no data received for 0 s", True)
+def test_stalled_source_fails_alone(vaults: Vaults) -> None:
+    config = vaults.config.model_copy(update={"stall_timeout": 1.0})
+    stalled, other = run_backup(config, vaults, [SilentSource(), *sources_of(20)]).descriptor.sources
+    assert (stalled.error, other.ok) == ("no progress for 1 s", True)
 
 
-def test_closing_does_not_wait_for_a_silent_prefetched_source() -> None:
+@pytest.mark.parametrize("trickle", [b"", b"."])
+def test_large_source_that_stalls_releases_the_vault(vaults: Vaults, borg_vault: BorgVault, trickle: bytes) -> None:
+    def stall(write: Callable[[bytes], None]) -> None:
+        write(bytes(2 * LARGE))
+        while not ended.wait(0.05):
+            write(trickle)
+
+    ended, borg_vault.name = threading.Event(), "cluster"
+    config = vaults.config.model_copy(update={"stall_timeout": 1.0})
+    outcome = run_backup(config, {"cluster": borg_vault}, [ScriptedSource("datastore", stall), *sources_of(20)])
+    ended.set()
+    assert [entry.error for entry in outcome.descriptor.sources] == ["no progress for 1 s", ""]
+
+
+def test_namespace_with_too_many_sources_loses_only_its_own(vaults: Vaults) -> None:
+    names = [f"volumes/flood/{os.urandom(100).hex()}" for _ in range(1000)]
+    back_up(vaults, [Source(name, ("cluster",)) for name in (*names, "volumes/shop/data")])
+    (point,) = vaults.points().points
+    assert [entry.name for entry in point.sources if not entry.ok] == ["volumes/flood"]
+    assert "volumes/shop/data" in {entry.name for entry in point.complete_sources}
+
+
+def test_sources_that_fill_the_descriptor_together_lose_only_their_own(
+    vaults: Vaults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.vault.points.descriptor.MAX_DESCRIPTOR_BYTES", 100_000)
+    flood = [ScriptedSource(f"volumes/flood/{number}", lambda _: "x" * 25_000) for number in range(3)]
+    point = back_up(vaults, [*flood, ScriptedSource("volumes/shop/data", lambda _: "x" * 40_000)])
+    assert [entry.name for entry in point.sources if not entry.ok] == ["volumes/flood/0"]
+
+
+def test_closing_does_not_wait_for_a_silent_prefetched_source(vaults: Vaults) -> None:
     source, lock = SilentSource(), threading.Lock()
-    opener = open_sources.SourceOpener([source], {"datastore": lock}, SystemClock(), lambda *_, **__: None)
+    opener = open_sources.SourceOpener(
+        [source], {"datastore": lock}, SystemClock(), lambda *_, **__: None, vaults.config
+    )
     opener.prefetch(0)
     assert source.opened.wait(60)
     opener.close()

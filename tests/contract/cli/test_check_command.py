@@ -112,7 +112,7 @@ def test_selected_volumes_must_exist_and_be_bound(config: Config, api: MemoryApi
     claim: dict[str, Any] = {"metadata": {"namespace": "docfast", "name": "uploads", "labels": {}}, "spec": {}}
     api.add(CLAIMS, claim)
     api.add(VOLUMES)
-    assert "no claim has these labels" in config.check(expect=3)["volumes"]["message"]
+    assert "no bound claim has these labels" in config.check(expect=3)["volumes"]["message"]
     claim["metadata"]["labels"]["backup"] = "files"
     assert "docfast/uploads has no volume yet" in config.check(expect=3)["volumes"]["message"]
     claim["spec"]["volumeName"] = "pv-1"

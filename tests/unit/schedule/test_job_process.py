@@ -82,16 +82,16 @@ def test_oom_killer_prefers_the_job_over_the_scheduler(tmp_path: Path) -> None:
     assert scores[0] < scores[1] == 500
 
 
-def test_excessive_output_uses_bounded_memory() -> None:
-    """The job writes 128 MiB without a newline."""
+def test_excessive_output_fails_in_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.service.schedule.job_process._MAX_STDOUT_BYTES", 8 * 1024 * 1024)
     tracemalloc.start()
     try:
         result = _run("flood")
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert result.outcome is JobOutcome.DONE
-    assert len(result.stdout) <= 8 * 1024 * 1024
+    assert result.outcome is JobOutcome.FAILED
+    assert "too large to read" in result.last_message
     assert peak < 40 * 1024 * 1024
 
 
