@@ -12,6 +12,7 @@ import pytest
 
 from drkit.common import state
 from drkit.common.progress import PlainReporter
+from drkit.common.sandbox import docker_client
 from drkit.sources.postgres.scratch import container
 from tests.e2e.test_crashes import _stderr_so_far
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
@@ -117,7 +118,7 @@ def test_only_containers_without_a_locked_workspace_are_removed(site: Site, scra
     major = site.postgres.major
     image = scratch_image.format(major=major)
     with tempfile.TemporaryDirectory() as parent, state.workspace(Path(parent)) as running:
-        label = container._label(Path(parent))
+        label = docker_client._label(Path(parent))
         for name in (running.name, f"{running.name}-dead"):
             assert docker("create", "--name", name, "--label", label, image, "true").returncode == 0
         with container.start_container_server(major, image, Path(parent), PlainReporter()):

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patches
 from drkit.common.config.sections import (
@@ -19,7 +20,6 @@ from drkit.common.config.sections import (
     LOCAL_WATCHDOG,
     WAL,
     ClusterConfig,
-    CommandSourceConfig,
     Database,
     DrillsConfig,
     DsnDatabase,

@@ -9,7 +9,7 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, list_if_served
-from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import FilteredStream
 from drkit.common.values import Ref

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.steps.source import Details
 
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
-from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.text_format import join_truncated, printable
 from drkit.common.values import Ref

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.sources.commands import dump_readers

@@ -15,11 +15,11 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
+from drkit.common.sandbox import docker_client, sandbox_command
 from drkit.common.values import Ref
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.scratch import container, sandbox_command
 from drkit.sources.postgres.wal.wal_recovery import require_architecture
 from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
 
@@ -59,7 +59,7 @@ def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) ->
         if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
             continue
         image = config.postgresql.scratch_image_for(major)
-        if not (container.engine_version() and container.has_image(image)):
+        if not (docker_client.engine_version() and docker_client.has_image(image)):
             return warning(
                 f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
                 f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
@@ -74,7 +74,7 @@ def scratch_checks(config: Config) -> list[CheckSpec]:
 
 def _check_scratch_server(config: Config) -> Finding:
     majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
-    engine = container.engine_version()
+    engine = docker_client.engine_version()
     if not majors:
         if engine:
             return passed(f"no server programs; all versions in containers (Docker {engine})")
@@ -115,7 +115,7 @@ def _check_wal_stream(stream: WalStream) -> str | Finding:
     for program in ("pg_receivewal", "pg_basebackup"):
         programs.find_client(program, server.major, primary.bin_dirs)
     require_architecture(stream.name, server)
-    if not (programs.find_server_bin_dir(server.major, primary.bin_dirs) or container.engine_version()):
+    if not (programs.find_server_bin_dir(server.major, primary.bin_dirs) or docker_client.engine_version()):
         raise PreflightFailed(
             f"a recovery needs the server programs of PostgreSQL {server.major}, or Docker",
             f"install either (Debian: postgresql-{server.major})",

@@ -21,6 +21,9 @@ from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, Veri
 from drkit.common.findings import Finding, Severity
 from drkit.common.process import PipedProcess
 from drkit.common.progress import Task
+from drkit.common.sandbox.scratch_space import (
+    require_room,
+)
 from drkit.common.text_format import first_lines
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
 from drkit.sources.postgres.client import programs
@@ -64,6 +67,7 @@ def verify_database(call: VerifyCall) -> list[Finding]:
     """
     details = DumpDetails.of(call.entry)
     with _scratch_server(call, programs.client_major(details), details.versions.extensions) as scratch:
+        require_room(scratch.dumps.parent.parent, details.disk_bytes)
         return _restore_and_compare(call, details, scratch)
 
 

@@ -15,6 +15,7 @@ import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
+from drkit.common.sandbox import docker_client
 from drkit.common.state import owned_directory
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import ScratchServer
@@ -76,7 +77,7 @@ def leftover_containers(image: str, tmp_path: Path) -> Iterator[dict[str, str]]:
     with owned_directory(parent, "drkit-1-") as locked:
         workspaces = {"dead": unlocked, "living": locked, "elsewhere": tmp_path / f"{unlocked.name}-elsewhere"}
         for path in workspaces.values():
-            created = docker("create", "--name", path.name, "--label", container._label(path.parent), image, "true")
+            created = docker("create", "--name", path.name, "--label", docker_client._label(path.parent), image, "true")
             assert created.returncode == 0, created.stderr
         yield {kind: path.name for kind, path in workspaces.items()}
         docker("rm", "--force", *(path.name for path in workspaces.values()))

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.config.sections import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.values import Ref
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.commands.dump_step import LoadDump, LoadedDump

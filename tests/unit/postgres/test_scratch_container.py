@@ -10,19 +10,20 @@ from pydantic import ValidationError
 
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed
+from drkit.common.sandbox import docker_client
 from drkit.sources.postgres.scratch import container
 
 
 def test_docker_host_is_passed_as_an_argument() -> None:
     """The child process does not inherit the environment."""
-    assert container.docker_cli({}).command == ("docker",)
-    named = container.docker_cli({"DOCKER_HOST": "unix:///run/user/1000/docker.sock", "DOCKER_CONTEXT": ""})
+    assert docker_client.docker_cli({}).command == ("docker",)
+    named = docker_client.docker_cli({"DOCKER_HOST": "unix:///run/user/1000/docker.sock", "DOCKER_CONTEXT": ""})
     assert named.command == ("docker", "--host", "unix:///run/user/1000/docker.sock")
 
 
 def test_unresponsive_engine_fails_the_preflight() -> None:
     with pytest.raises(PreflightFailed, match="is not responding"):
-        container.DockerCli(("sleep",)).run("60", deadline=0.1)
+        docker_client.DockerCli(("sleep",)).run("60", deadline=0.1)
 
 
 def test_container_gets_no_network_privileges_or_secrets() -> None:

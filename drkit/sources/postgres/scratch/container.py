@@ -13,16 +13,27 @@ import logging
 import os
 import shlex
 import subprocess
-import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.common.state import workspace
+from drkit.common.sandbox.docker_client import (
+    VOLUME,
+    DockerCli,
+    docker_cli,
+    pull_image,
+    remove_orphaned_containers,
+    run_options,
+    stop_container,
+)
+from drkit.common.sandbox.scratch_space import (
+    LOG,
+    find_scratch_directory,
+    scratch_workspace,
+)
 from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit.sources.postgres.scratch.server import (
     EMPTY,
@@ -33,19 +44,11 @@ from drkit.sources.postgres.scratch.server import (
     postgres_command,
 )
 
-LABEL = "dev.drkit.scratch"
-"""The label of scratch containers. Its value identifies the directory with the workspace of the same name."""
-
 _log = logging.getLogger(__name__)
 
-_COMMAND_SECONDS = 30.0
-_PULL_SECONDS = 3600.0
-_STOP_SECONDS = 15.0
 _MAX_PARENT_LENGTH = 107 - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
 
-# An anonymous volume. This directory is world-writable in every image, and a new volume inherits its mode.
-_VOLUME = "/var/tmp"  # noqa: S108 - see above
-_DATA = f"{_VOLUME}/data"
+_DATA = f"{VOLUME}/data"
 
 # PostgreSQL is PID 1, and a background job stops it at EOF on stdin. The job loops because PID 1 ignores signals until
 # it has installed a handler.
@@ -72,32 +75,6 @@ _FORWARDED_VARIABLES = (
 )
 
 
-@dataclass(frozen=True)
-class DockerCli:
-    """The ``docker`` command for the user's engine."""
-
-    command: tuple[str, ...]
-
-    def run(self, *arguments: str, deadline: float = _COMMAND_SECONDS) -> process.Completed:
-        """Run a docker subcommand.
-
-        Raises:
-            FileNotFoundError: docker is not installed.
-            PreflightFailed: the engine did not respond within ``deadline`` seconds.
-        """
-        try:
-            return process.run([*self.command, *arguments], deadline=deadline, env=process.clean_environment())
-        except process.DeadlineExceeded as error:
-            raise PreflightFailed(f"the Docker engine is not responding: {error}", "restart Docker") from error
-
-
-def docker_cli(environment: Mapping[str, str]) -> DockerCli:
-    """Turn ``DOCKER_*`` variables into options, because child processes get a clean environment."""
-    options = {"DOCKER_CONFIG": "--config", "DOCKER_CONTEXT": "--context", "DOCKER_HOST": "--host"}
-    pairs = [(option, environment[name]) for name, option in options.items() if environment.get(name)]
-    return DockerCli(("docker", *(part for pair in pairs for part in pair)))
-
-
 @contextmanager
 def start_container_server(
     major: int, image: str, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
@@ -113,9 +90,9 @@ def start_container_server(
     """
     docker = docker_cli(os.environ)
     _require_engine(docker, major)
-    _require_image(docker, major, image, reporter)
-    with workspace(_workspace_parent(parent)) as root:
-        _remove_orphans(docker, root.parent)
+    _require_image(major, image, reporter)
+    with scratch_workspace(_workspace_parent(parent)) as root:
+        remove_orphaned_containers(docker, root.parent)
         # The workspace is private. Its contents are open, because the engine may map the server's user to any UID.
         directory = root / "server"
         directory.mkdir()
@@ -123,7 +100,7 @@ def start_container_server(
         dumps = root / "dumps"
         dumps.mkdir()
         dumps.chmod(0o755)
-        log = root / "log"
+        log = root / LOG
         start = seed if isinstance(seed, EmptySeed) else seed.prepare(dumps / "seed", directory, copy_to=_DATA)
         with log.open("wb") as output:
             running = process.spawn(
@@ -144,14 +121,14 @@ def start_container_server(
             _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)
             yield scratch.move_socket(dumps)
         finally:
-            _stop_container(docker, root.name, running)
+            stop_container(docker, root.name, running)
 
 
 def _workspace_parent(parent: Path | None) -> Path:
     """Return ``parent``, unless the socket path would exceed the 107 bytes of unix(7)."""
     if parent is not None and len(os.fsencode(parent.absolute())) <= _MAX_PARENT_LENGTH:
         return parent.absolute()
-    return Path(tempfile.gettempdir()).absolute()
+    return find_scratch_directory(None)
 
 
 def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: EmptySeed | str = EMPTY) -> list[str]:
@@ -160,13 +137,7 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: Em
     ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
     ``start`` describes an empty server, or is a script that starts one on a base backup.
     """
-    path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
-    label = _label(directory.parent.parent)
-    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", label]
-    options += ["--network", "none", "--log-driver", "none", "--user", "postgres", "--read-only", "--cap-drop", "ALL"]
-    options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
-    options += ["--mount", f'type=bind,"source={path}","target={path}"']
-    options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
+    options = run_options(name, "postgres", write=directory, read=dumps)
     if isinstance(start, EmptySeed):
         initdb, server = initdb_command("initdb", _DATA), postgres_command("postgres", _DATA, directory, start.settings)
     else:
@@ -175,25 +146,10 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: Em
     return [*options, image, "-c", script]
 
 
-def _label(parent: Path) -> str:
-    """Identify a directory by its inode, because containers that share the engine have different files at one path."""
-    status = parent.stat()
-    return f"{LABEL}={status.st_dev}.{status.st_ino}"
-
-
 def _client_command(docker: DockerCli, name: str, program: str) -> list[str]:
     """Return the image's own client: clients read the untrusted dump and talk to the untrusted server."""
     env_options = [argument for variable in _FORWARDED_VARIABLES for argument in ("--env", variable)]
     return [*docker.command, "exec", "--interactive", *env_options, name, program]
-
-
-def engine_version() -> str:
-    """Return the version of the user's Docker engine, or an empty string if none responds."""
-    try:
-        result = docker_cli(os.environ).run("version", "--format", "{{.Server.Version}}")
-    except (FileNotFoundError, PreflightFailed):
-        return ""
-    return result.stdout.decode(errors="replace").strip() if result.status == 0 else ""
 
 
 def _require_engine(docker: DockerCli, major: int) -> None:
@@ -209,21 +165,11 @@ def _require_engine(docker: DockerCli, major: int) -> None:
         )
 
 
-def has_image(image: str) -> bool:
-    """Return whether the user's running Docker engine can start ``image`` without pulling it."""
-    return docker_cli(os.environ).run("image", "inspect", "--format", "{{.Id}}", image).status == 0
-
-
-def _require_image(docker: DockerCli, major: int, image: str, reporter: Reporter) -> None:
-    if has_image(image):
-        return
-    with reporter.task(f"pulling {image}"):
-        result = docker.run("pull", "--quiet", image, deadline=_PULL_SECONDS)
-        if result.status != 0:
-            reason = (
-                f"the image {image} is not in the Docker engine and cannot be pulled\n{process.tail(result.stderr)}"
-            )
-            raise _unavailable_error(major, reason, "set an image in postgresql.scratch_image")
+def _require_image(major: int, image: str, reporter: Reporter) -> None:
+    try:
+        pull_image(image, reporter)
+    except PreflightFailed as error:
+        raise _unavailable_error(major, error.message, "set an image in postgresql.scratch_image") from error
 
 
 def _require_server(scratch: ScratchServer, image: str, running: subprocess.Popen[bytes], log: Path) -> None:
@@ -245,23 +191,3 @@ def _unavailable_error(major: int, reason: str, remedy: str) -> PreflightFailed:
         f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}",
         f"install them (Debian: postgresql-{major}), add their directory to postgresql.bin_dirs, or {remedy}",
     )
-
-
-def _stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes]) -> None:
-    assert running.stdin is not None  # noqa: S101 - spawned with a pipe
-    try:
-        running.stdin.close()
-        with suppress(subprocess.TimeoutExpired):
-            running.wait(_STOP_SECONDS)
-    finally:
-        process.stop(running)
-        with suppress(PreflightFailed):
-            docker.run("rm", "--force", "--volumes", name)
-
-
-def _remove_orphans(docker: DockerCli, parent: Path) -> None:
-    """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
-    result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
-    for name in result.stdout.decode().split():
-        if not (parent / name).exists():
-            docker.run("rm", "--force", "--volumes", name)

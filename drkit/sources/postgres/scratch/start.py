@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import pwd
 import shlex
-import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
@@ -18,11 +17,17 @@ from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.common.state import workspace
+from drkit.common.sandbox import docker_client, sandbox_command
+from drkit.common.sandbox.sandbox_command import Sandbox
+from drkit.common.sandbox.scratch_space import (
+    LOG,
+    find_scratch_directory,
+    make_directories,
+    scratch_workspace,
+)
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
-from drkit.sources.postgres.scratch import container, sandbox_command
-from drkit.sources.postgres.scratch.sandbox_command import Sandbox
+from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import (
     EMPTY,
     EmptySeed,
@@ -40,7 +45,6 @@ _WITH_TIMESCALEDB = EmptySeed(
     }
 )
 _DICTIONARIES = Path("/var/cache/postgresql")
-_SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace in it is private
 
 
 @contextmanager
@@ -62,9 +66,9 @@ def start_local_server(
         PreflightFailed: the server's user can enter no directory, or initdb failed.
     """
     bin_dir = bin_dir.resolve()
-    with workspace(_find_accessible_directory(parent, sandbox.user).resolve()) as root:
-        directory, sockets, dumps = _make_directories(root, sandbox.user)
-        log = root / "log"
+    with scratch_workspace(find_scratch_directory(parent, sandbox.user)) as root:
+        directory, sockets, dumps = make_directories(root, sandbox.user)
+        log = root / LOG
 
         def client(program: str) -> list[str]:
             path = Path(programs.find_client(program, major, (bin_dir, *bin_dirs))).resolve()
@@ -101,37 +105,9 @@ def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: Scratc
     return ["/bin/sh", "-c", f"PATH={shlex.quote(str(bin_dir))}:$PATH\n{script}"]
 
 
-def _make_directories(root: Path, user: str | None) -> tuple[Path, Path, Path]:
-    """Create the directories for the server, its socket and unpacked dumps, all closed to other local users."""
-    directory, sockets, dumps = root / "server", root / "socket", root / "dumps"
-    for path in (directory, sockets, dumps):
-        path.mkdir(mode=0o700)
-    if user is not None:
-        # drkit keeps owning the workspace, so that a later run may remove it.
-        root.chmod(0o711)
-        account = pwd.getpwnam(user)
-        os.chown(directory, account.pw_uid, -1)
-        os.chown(sockets, account.pw_uid, -1)
-        os.chown(dumps, -1, account.pw_gid)
-        dumps.chmod(0o750)
-    return directory, sockets, dumps
-
-
 def _installation_dirs(bin_dir: Path) -> list[Path]:
     """Return PostgreSQL's own directories. Their parent may be a home directory."""
     return [bin_dir, *(bin_dir.with_name(name) for name in ("lib", "lib64", "share"))]
-
-
-def _find_accessible_directory(parent: Path | None, user: str | None) -> Path:
-    if parent is not None:
-        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for candidate in [*([parent] if parent else []), Path(tempfile.gettempdir()), *_SYSTEM_TEMPORARY]:
-        if process.run(["test", "-x", str(candidate)], deadline=START_SECONDS, user=user).status == 0:
-            return candidate
-    raise PreflightFailed(
-        f"no directory for the scratch PostgreSQL that the user {user} can enter",
-        "set TMPDIR or staging to such a directory",
-    )
 
 
 def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
@@ -161,7 +137,7 @@ def start_scratch_server(
             sandbox = sandbox_command.find_sandbox()
             return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
         except PreflightFailed as error:
-            if not container.engine_version():
+            if not docker_client.engine_version():
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
                 ) from error

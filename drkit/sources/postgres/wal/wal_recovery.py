@@ -14,6 +14,7 @@ from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
+from drkit.common.sandbox import docker_client
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import (
     FULL,
@@ -93,7 +94,11 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
 def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed, stack: ExitStack) -> ScratchServer:
     """Prefer the cluster's own image, which has its extensions, locales and collation versions."""
     config, staging, reporter = archive.config.postgresql, archive.config.staging, archive.reporter
-    if server.image and "scratch_image" not in config.model_dump(exclude_defaults=True) and container.engine_version():
+    if (
+        server.image
+        and "scratch_image" not in config.model_dump(exclude_defaults=True)
+        and docker_client.engine_version()
+    ):
         try:
             return stack.enter_context(
                 container.start_container_server(server.major, server.image, staging, reporter, seed)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
-from drkit.sources.postgres.scratch.sandbox_supervisor import (
+from drkit.common.sandbox.sandbox_supervisor import (
     BUBBLEWRAP,
     LANDLOCK,
     SCOPES_SINCE,
@@ -35,8 +35,7 @@ _SYSTEM_PATHS = (
     *("/etc/alternatives", "/etc/group", "/etc/ld.so.cache", "/etc/localtime", "/etc/nsswitch.conf", "/etc/passwd"),
 )
 _BOOTSTRAP = (
-    "import sys; sys.path.append(sys.argv.pop(1));"
-    " from drkit.sources.postgres.scratch.sandbox_supervisor import main; main()"
+    "import sys; sys.path.append(sys.argv.pop(1)); from drkit.common.sandbox.sandbox_supervisor import main; main()"
 )
 _PROBE_SECONDS = 60.0
 
@@ -79,7 +78,7 @@ class Sandbox:
             "-S",
             "-c",
             _BOOTSTRAP,
-            str(Path(__file__).parents[4]),
+            str(Path(__file__).parents[3]),
             json.dumps(policy._asdict()),
         ]
 

@@ -1,0 +1,1 @@
+"""Where untrusted dumps are loaded: a sandbox for local programs, a container, and the space for both."""
