@@ -28,9 +28,9 @@ _COMMAND_GROUPS = {
 }
 _OPTION_GROUPS = {
     "restore": {
-        "What to restore": "--point --at --only --path --volumes --mode",
+        "What to restore": "--point --at --take --only --path --volumes --mode",
         "Where to restore": "--to --namespace",
-        "Safety": "--plan --resume --strict --confirm --accept-data-loss",
+        "Safety": "--plan --resume --strict --confirm --accept-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "Rarely needed": "--from-vault --expect-point",
     },

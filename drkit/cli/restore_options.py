@@ -33,6 +33,9 @@ AtOption = Annotated[
     str,
     typer.Option("--at", metavar="TIME", help="Restore the newest state at or before this time (ISO 8601, UTC)."),
 ]
+TakeOption = Annotated[
+    list[str] | None, typer.Option(metavar="SOURCE=ID", help="Take this source from another point; may be repeated.")
+]
 ModeOption = Annotated[
     str,
     typer.Option(
@@ -105,6 +108,14 @@ def parse_restore_time(text: str) -> datetime | None:
         return parse_timestamp(text) if text else None
     except ValueError as error:
         raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from error
+
+
+def parse_taken(options: list[str]) -> tuple[tuple[str, str], ...]:
+    """Parse ``--take`` into pairs of a source and a point."""
+    parts = [option.rpartition("=") for option in options]
+    if not all(source and point for source, _, point in parts):
+        raise UsageError("--take: expected SOURCE=ID, with the id of a recovery point")
+    return tuple((source, point) for source, _, point in parts)
 
 
 def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:

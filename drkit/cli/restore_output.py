@@ -13,7 +13,7 @@ from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
-from drkit.common.text_format import format_age, format_table, printable
+from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
 from drkit.restore.report_output import format_report
 from drkit.restore.restore_report import PlanPreview, RestoreReport
@@ -52,8 +52,8 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     mode = "" if plan.mode is RestoreMode.DATABASES else f", mode {plan.mode},"
     sources = [[printable(source.source), source.point, format_age(source.age)] for source in plan.sources]
     lines = [f"restore to {plan.target}{mode} uses:", *format_table(["SOURCE", "POINT", "AGE"], sources)]
-    lines += [f"warning: {printable(warning)}" for warning in plan.warnings]
-    lines += [f"note: {printable(note)}" for note in plan.notes]
+    lines += [f"warning: {printable_message(warning)}" for warning in plan.warnings]
+    lines += [f"note: {printable_message(note)}" for note in plan.notes]
     lines += ["", "steps:"]
     rows = [
         [str(number), printable(step.id), printable(step.describe()), printable(", ".join(step.needs))]
@@ -69,9 +69,8 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     verdict = "NOT READY: the restore would be refused"
     lines = [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict]
     for refusal in plan.refusals:
-        lines.append(f"  ! {refusal.message}")
-        if refusal.hint:
-            lines.append(f"    hint: {refusal.hint}")
+        lines += [f"  ! {printable(line)}" for line in refusal.message.splitlines()]
+        lines += [f"    hint: {printable(line)}" for line in refusal.hint.splitlines()]
     return lines
 
 

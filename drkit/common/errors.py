@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 
 NOT_SAFE = 24
@@ -230,6 +231,14 @@ class PreflightFailed(DrkitError):
     exit_code = 16
 
 
+class LossNotAccepted(PreflightFailed):
+    """A restore would lose data, and the user has not decided that it may."""
+
+    def __init__(self, losses: Iterable[str], choices: Iterable[str]) -> None:
+        hints = (*filter(None, choices), "to continue with this loss, add --accept-data-loss")
+        super().__init__("\n".join(losses), "\n".join(dict.fromkeys(hints)))
+
+
 class ClusterBusy(PreflightFailed):
     """Another drkit process is working on this cluster."""
 
@@ -238,6 +247,10 @@ class RestoreFailed(DrkitError):
     """A restore step failed. ``--resume`` continues from that step."""
 
     exit_code = 1
+
+
+class PrerequisiteRefused(RestoreFailed):
+    """The object that a source's data belongs to was refused, or is missing. The hint says how to provide it."""
 
 
 class ProviderFailed(RestoreFailed):

@@ -235,7 +235,9 @@ def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> I
     reporter.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
 
 
-class _NullTask:
+class NullTask:
+    """A task whose progress is not shown."""
+
     def update(self, done: int, total: int | None = None) -> None:
         """Ignore the update."""
 
@@ -314,7 +316,7 @@ class TerminalReporter:
     def task(self, name: str) -> Iterator[Task]:
         progress = self._progress
         if progress is None:
-            yield _NullTask()
+            yield NullTask()
             return
         from rich.markup import escape  # noqa: PLC0415 - see __enter__
 

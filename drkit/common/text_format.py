@@ -85,6 +85,11 @@ def printable_lines(text: str) -> str:
     return "\n".join(printable(line) for line in text.expandtabs(4).split("\n"))
 
 
+def printable_message(text: str) -> str:
+    """Return a message with its further lines indented, so that none can pass for a line of drkit's own."""
+    return printable_lines(text.strip().replace("\r\n", "\n")).replace("\n", "\n    ")
+
+
 def printable(text: str) -> str:
     """Replace control characters, so that names from a cluster or vault cannot manipulate the terminal."""
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)

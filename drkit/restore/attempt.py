@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -67,7 +68,8 @@ class Attempt:
     ) -> None:
         self._backups, self._journal, self._earlier, self._stack = backups, journal, earlier, stack
         self._entries = list(earlier.entries)
-        self._start_entry, self._start = AttemptEntry(at=datetime.now(UTC)), time.monotonic()
+        self._start = backups.started
+        self._start_entry = AttemptEntry(at=datetime.now(UTC) - timedelta(seconds=time.monotonic() - self._start))
         self._recoveries: list[RecoveryStep] = []
         self.has_only_recovered = False
 
@@ -103,6 +105,7 @@ class Attempt:
     def _context(self, plan: RestorePlan) -> RestoreContext:
         context = self._backups.context(plan, self._stack, restore_id=self._earlier.restore_id)
         context.started, context.results = frozenset(self._earlier.steps), self._history.results
+        context.stopped = self._earlier.stopped
         # Loaded data matches only the fingerprint of its own copy, even if that copy is unavailable by now.
         loaded = {step.source for step in plan.steps if step.loads_source and step.id in context.results}
         used = self._earlier.copies
@@ -124,6 +127,9 @@ class Attempt:
             yield
         except KeyboardInterrupt:
             process.stop_all()
+            stopped = (step for step in plan.steps if step.can_be_given_up and step.id in self._history.stopped)
+            for source in dict.fromkeys(name for step in stopped for name in step.sources_at_stake(plan)):
+                hint += f"\nto go on without {source}, add: --give-up {shlex.quote(source)}"
             raise Interrupted("interrupted; all running steps have stopped", hint) from None
         except DrkitError as error:
             if "without --resume" not in error.hint:

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.errors import TargetNotEmpty, UsageError
+from drkit.common.errors import LossNotAccepted, TargetNotEmpty, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
-from drkit.restore.planner import planned_sources, recovery_plan
+from drkit.restore.planner import planned_sources, recovery_plan, with_avoidable_losses
 from drkit.restore.request_checks import check_options, get_target
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.steps.extraction import ExtractCall, archive_file_name
@@ -47,8 +47,9 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
         selection = backups.select(request, request.only)
         require_configured_vaults(selection.chosen, site.vaults)
         copies = backups.copies(selection.chosen)
+        plan = with_avoidable_losses(RestorePlan(cluster="", request=request), backups, selection.chosen)
         for warning in dict.fromkeys(
-            (*selection.warnings, *backups.warnings, *other_vault_warnings(request, selection.chosen))
+            (*selection.warnings, *plan.warnings, *backups.warnings, *other_vault_warnings(request, selection.chosen))
         ):
             warn(warning)
         files = extract_sources(directory, copies, backups.vaults, reporter, warn, paths=request.paths)
@@ -73,8 +74,11 @@ def restore_table(site: Site, request: RestoreRequest, table: TableRequest, repo
             )
         ((choice, restorer),) = databases
         plan = RestorePlan(cluster=site.config.cluster.name, request=request, sources=planned_sources([choice]))
+        plan = with_avoidable_losses(plan, backups, [choice])
+        if plan.losses and not request.accept_data_loss:
+            raise LossNotAccepted(plan.losses, plan.choices)
         context = backups.context(plan, stack)
-        for warning in (*selection.warnings, *backups.warnings):
+        for warning in (*plan.warnings, *selection.warnings, *backups.warnings):
             reporter.warn(warning)
         with reporter.task(f"restoring {table.table}") as task:
             return context.sources.with_fallback(

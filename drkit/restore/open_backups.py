@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -13,6 +14,7 @@ from drkit.backup.prune import RESUME_PERIOD
 from drkit.common.config.model import Config
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
+from drkit.restore.avoidable_losses import require_past_time
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
@@ -50,6 +52,7 @@ class Backups:
     verifier: Verifier
     catalog: Catalog
     reporter: Reporter
+    started: float = field(default_factory=time.monotonic)
     warnings: list[str] = field(default_factory=list)
     """What went wrong while reading, such as a descriptor that had to come from another vault."""
     descriptors: dict[str, Descriptor] = field(default_factory=dict)
@@ -71,11 +74,21 @@ class Backups:
         if not catalog.points:
             catalog.find(LATEST)  # raises the error that explains the empty catalog
         expected = None if with_removed else expected_sources_if_any(self.config)
-        selection = select_newest(catalog.points, at=request.at, only=only, expected=expected)
+        taken = [self._take(source, point) for source, point in request.take]
+        selection = select_newest(catalog.points, at=request.at, only=only, expected=expected, taken=taken)
         problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
         warnings = (f"there may be newer backups: {problem}" for problem in problems)
         missing = missing_point_warnings(catalog.missing, selection.chosen, request.at, only)
-        return RecoverySet(selection.chosen, (*warnings, *missing, *selection.warnings))
+        return replace(selection, warnings=(*warnings, *missing, *selection.warnings))
+
+    def _take(self, source: str, point_id: str) -> SelectedSource:
+        point = self.catalog.find(point_id)
+        for entry in point.restorable_sources:
+            if entry.name == source:
+                return SelectedSource(entry, point)
+        raise NoSuchPoint(
+            f"--take: {point.id} has no backup of {source}", f"list its sources: drkit points show {point.id}"
+        )
 
     def in_configured_vaults(self) -> Backups:
         """Return the backups without the copies in vaults that are no longer configured."""
@@ -162,6 +175,7 @@ class Backups:
 def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Backups:
     """Read the catalog, and check that it has the points that the user expects."""
     catalog, has_records = site.list_backups(request.from_vault)
+    require_past_time(request.at, catalog, datetime.now(UTC))
     for expected in request.expect_points:
         require_point(catalog, expected)
     can_detect_rollback = request.expect_points or has_records
@@ -170,8 +184,20 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
             f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
             " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
         )
+    return backups_of(site, catalog, reporter)
+
+
+def backups_of(site: Site, catalog: Catalog, reporter: Reporter) -> Backups:
+    """Return the backups in a catalog of ``Site.list_backups``."""
     vaults = ConfiguredVaults({**site.vaults, RECOVERED: RECOVERED_FILES})
-    return Backups(config=site.config, vaults=vaults, verifier=site.verifier, catalog=catalog, reporter=reporter)
+    return Backups(
+        config=site.config,
+        vaults=vaults,
+        verifier=site.verifier,
+        catalog=catalog,
+        reporter=reporter,
+        started=site.started,
+    )
 
 
 def import_restorers() -> list[Restorer]:

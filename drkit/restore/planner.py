@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.step_order import order_steps
 from drkit.sources.kinds import KINDS, find_kind, kind_of
@@ -69,6 +70,7 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
         if request.accept_data_loss:
             return plan.replace(losses=losses)
         refusal.message = "\n".join(losses)
+        refusal.hint = "\n".join(filter(None, (*plan.choices, refusal.hint)))
         raise
 
 
@@ -93,7 +95,30 @@ def _plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
     require_configured_vaults(sorted(used, key=lambda choice: choice.source.name), backups.vaults)
     warnings = (*selection.warnings, *plan.warnings, *backups.warnings, *other_vault_warnings(request, used))
     losses = (*selection.warnings, *plan.losses) if request.accept_data_loss else plan.losses
-    return plan.replace(sources=planned_sources(used), warnings=tuple(dict.fromkeys(warnings)), losses=losses)
+    plan = plan.replace(sources=planned_sources(used), warnings=tuple(dict.fromkeys(warnings)), losses=losses)
+    return with_avoidable_losses(plan, backups, used, selection.omitted)
+
+
+def with_avoidable_losses(
+    plan: RestorePlan, backups: Backups, used: Sequence[SelectedSource], omitted: Sequence[SelectedSource] = ()
+) -> RestorePlan:
+    """Add a warning for each source that another point could give more of, and a loss unless the user has decided."""
+    omitted = [
+        item for item in omitted if plan.mode is not RestoreMode.DATABASES or not kind_of(item.source).needs_cluster
+    ]
+    for choice in (*used, *omitted):
+        name, is_omitted = choice.source.name, choice in omitted
+        follows = plan.mode.is_rebuild and kind_of(choice.source).restorer.describes_cluster
+        anchor = _rebuilding_kinds()[plan.mode] if follows else name
+        if anchor != name and name in dict(plan.request.take):
+            raise UsageError(
+                f"--take {name}: it must come from the same point as {anchor}", f"use --take {anchor}=POINT"
+            )
+        for loss in find_avoidable_losses(backups.catalog, plan.request, choice, anchor=anchor, is_omitted=is_omitted):
+            plan = plan.replace(warnings=(*plan.warnings, loss.message))
+            if not is_decided(plan.request, anchor):
+                plan = plan.replace(losses=(*plan.losses, loss.message), choices=(*plan.choices, loss.hint))
+    return plan
 
 
 def complete_draft(draft: PlanDraft) -> RestorePlan:
@@ -173,7 +198,10 @@ def _available_sources(
     if mode is RestoreMode.PARTIAL:
         return everything.chosen
     points = {choice.point.id for choice in selection.chosen}
+    # A source from an older point finds them there.
+    beside = (SelectedSource(entry, choice.point) for choice in requested for entry in choice.point.complete_sources)
     return [
+        *(choice for choice in beside if choice.source.kind in needed_kinds),
         *(choice for choice in everything.chosen if choice.source.kind in needed_kinds and choice.point.id in points),
         *requested,
     ]

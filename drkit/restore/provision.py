@@ -40,6 +40,8 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
             "the rehearsal uses the private network from the backup, which the live cluster may share;"
             f" to use another one, set targets.{draft.request.target}.network"
         )
+    if is_hetzner:
+        _warn_of_other_architecture(draft)
     network = CreateNetwork(firewall=is_hetzner and bool(fields.items(draft.topology, "hetzner", "servers")))
     if is_hetzner and not network.firewall:
         draft.warn(
@@ -48,6 +50,14 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
             f" firewall in Hetzner's console and apply it to the label selector {naming.CREATED_BY}"
         )
     return [network, *(CreateServer(machine=machine, needs=(network.id,)) for machine in draft.machines)]
+
+
+def _warn_of_other_architecture(draft: PlanDraft) -> None:
+    """Compare the names, because a plan asks no API: Hetzner's ARM64 types all start with "cax"."""
+    new = draft.target.server_type
+    old = {fields.text(server, "server_type", "name") for server in fields.items(draft.topology, "hetzner", "servers")}
+    if other := sorted(name for name in old if new and name and name.startswith("cax") != new.startswith("cax")):
+        draft.warn(f"{new} has another CPU architecture than the old {', '.join(other)}: every image must exist for it")
 
 
 class CheckApi(Step):

@@ -9,7 +9,15 @@ from itertools import groupby
 from drkit.common import state
 from drkit.common.pages import compile_templates, render_page
 from drkit.common.redaction import mask, mask_document
-from drkit.common.text_format import format_age, format_duration, format_size, format_table, printable, printable_json
+from drkit.common.text_format import (
+    format_age,
+    format_duration,
+    format_size,
+    format_table,
+    printable,
+    printable_json,
+    printable_message,
+)
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.restore.restore_report import RestoreReport
@@ -87,17 +95,17 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"roles created: {', '.join(map(printable, report.roles_created))}"
     # The plan's warnings were already printed at the start.
     for warning in report.warnings[report.plan_warnings :]:
-        yield f"warning: {printable(warning)}"
+        yield f"warning: {printable_message(warning)}"
     for note in report.notes:
-        yield f"note: {printable(note)}"
+        yield f"note: {printable_message(note)}"
     for text in report.reissue:
         yield f"reissue or update: {printable(text)}"
     for record in report.old_records:
         yield f"previous DNS record, for rollback: {printable(str(record))}"
     for retry, items in groupby(report.partial, key=lambda item: item.retry):
         for item in items:
-            yield f"NOT RESTORED: {printable(item.what)}: {printable(item.reason)}"
-        yield f"  to retry: {printable(retry)}"
+            yield f"NOT RESTORED: {printable(item.what)}: {printable_message(item.reason)}"
+        yield f"  to retry: {printable_message(retry)}"
 
 
 def _format_result(report: RestoreReport) -> str:

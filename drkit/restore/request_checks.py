@@ -9,6 +9,7 @@ from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.sources.kinds import find_kind
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
+from drkit.steps.step import RestorePlan
 
 
 def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
@@ -17,6 +18,8 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
         raise UsageError("--resume continues the interrupted plan; omit the options that would change it")
     if request.at and request.point != LATEST:
         raise UsageError("--point and --at cannot be combined")
+    if request.take and request.point != LATEST:
+        raise UsageError("--point and --take cannot be combined", "use --at with the time of the point")
     if request.paths and not (
         len(request.only) == 1 and find_kind(request.only[0]).restorer.has_paths(request.only[0])
     ):
@@ -67,3 +70,11 @@ def get_target(config: Config, to: str) -> Target:
             f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}{servers}}}",
         )
     return target
+
+
+def check_given_up(plan: RestorePlan) -> None:
+    """Raise ``UsageError`` if ``--give-up`` names a source that the plan does not have, or cannot do without."""
+    possible = sorted({step.source for step in plan.steps if step.can_be_given_up and step.source})
+    for source in () if plan.is_provisional else plan.request.give_up:
+        if source not in possible:
+            raise UsageError(f"--give-up {source}: expected one of {', '.join(possible) or 'no source'}")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from operator import not_
 
 from drkit.common import process
@@ -67,10 +67,11 @@ class MoveBalancer(CutoverStep):
         statuses = poll(
             lambda: provider.target_health(desired),
             until=lambda current: not unhealthy_targets(current, balancer.targets),
-            seconds=_HEALTHY_SECONDS,
+            seconds=_patience(call),
         )
         if unhealthy := unhealthy_targets(statuses, balancer.targets):
-            _require_healthy_ports(balancer.name, statuses, unhealthy, _HEALTHY_SECONDS)
+            with _unless_data_is_given_up(call):
+                _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
             call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
         return MovedTraffic(
             addresses=balancer.addresses, is_new_entry=balancer.outcome == CREATED and not desired.floating_ips
@@ -95,11 +96,35 @@ class CheckHealth(Step):
         def find_problems() -> list[str]:
             return [problem for check in checks if (problem := _check_any_address(check.url, addresses))]
 
-        if problems := poll(find_problems, until=not_, seconds=_HEALTHY_SECONDS):
-            raise RestoreFailed(
-                "\n".join([f"not healthy after {_HEALTHY_SECONDS:.0f} s:", *problems]),
-                "investigate with kubectl; DNS records were not changed",
-            )
+        if problems := poll(find_problems, until=not_, seconds=_patience(call)):
+            with _unless_data_is_given_up(call):
+                raise RestoreFailed(
+                    "\n".join([f"not healthy after {_patience(call):.0f} s:", *problems]),
+                    "investigate with kubectl; DNS records were not changed",
+                )
+
+
+def _expects_outage(call: StepCall) -> bool:
+    request = call.context.request
+    return bool(call.context.given_up and (request.accept_failures or request.give_up))
+
+
+def _patience(call: StepCall) -> float:
+    return _HEALTHY_SECONDS / 5 if _expects_outage(call) else _HEALTHY_SECONDS
+
+
+@contextmanager
+def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
+    """Keep a workload that stays suspended from holding back the traffic of all others."""
+    try:
+        yield
+    except RestoreFailed as error:
+        if _expects_outage(call):
+            call.partial(call.step.id, reason=error.message, retry="check again once the suspended workloads run")
+            return
+        if call.context.given_up:
+            error.hint += "\nif the missing data is the cause, move the traffic anyway: --resume --accept-data-loss"
+        raise
 
 
 class UpdatedDns(MovedTraffic):

@@ -20,10 +20,13 @@ from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.drill import history
 from drkit.providers.hetzner import storage_box
+from drkit.restore.assess_plan import assess_targets
+from drkit.restore.open_backups import backups_of
 from drkit.restore.restore_report import RestoreReport
 from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.status_assessment import assess_status
@@ -46,6 +49,7 @@ from drkit.vault.points.missing_archives import (
     RecordedArchives,
     explain_missing_archives,
     find_missing_archives,
+    missing_points,
     read_all_recorded_archives,
 )
 from drkit.vault.points.signing import Verifier
@@ -67,9 +71,21 @@ def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitErr
         jobs=job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
         escrow=read_escrow_facts(config, read_config_text(site.file)),
+        targets=tuple(_assess_targets(site, listings, recorded, reporter)),
         continuous=read_continuous_status(site, reporter),
     )
     return assess_status(facts), listings.fatal_error
+
+
+def _assess_targets(
+    site: Site, listings: VaultListings, recorded: Mapping[str, RecordedArchives], reporter: Reporter
+) -> list[Finding]:
+    if listings.unreachable or not site.config.targets:  # such a vault has its own finding
+        return []
+    catalog = build_catalog(site.slug, listings.listings, site.verifier)
+    catalog = explain_missing_archives(catalog, site.config.retention, recorded)
+    missing = missing_points(site.config.cluster.name, catalog, recorded, site.verifier)
+    return assess_targets(backups_of(site, replace(catalog, missing=missing), reporter))
 
 
 def gather_facts(

@@ -12,11 +12,13 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 
 from drkit.common import process
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, Stalled
+from drkit.common.progress import NullTask
 from drkit.common.waiting import poll
+from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepMessage, StepResult
 
 MAX_PARALLEL_STEPS = 16
@@ -38,6 +40,13 @@ def ready_steps(steps: Iterable[Step], done: Collection[str], running: Collectio
             busy[step.limit] += 1
             ready.append(step)
     return ready[: MAX_PARALLEL_STEPS - len(running)]
+
+
+def step_classes(plan: RestorePlan) -> list[type[Step]]:
+    """Return the classes whose checks a plan needs, in the order of these checks."""
+    steps = [step for step in plan.steps if not step.is_only_for(plan.request.give_up, plan)]
+    steps.sort(key=lambda step: list(StepCategory).index(step.category))
+    return list(dict.fromkeys(map(type, steps)))
 
 
 class PlanExecutor:
@@ -67,13 +76,13 @@ class PlanExecutor:
             TargetNotEmpty: the target is in use.
             DrkitError: another check failed.
         """
-        steps = sorted(self._context.plan.steps, key=lambda step: list(StepCategory).index(step.category))
-        classes = dict.fromkeys(type(step) for step in steps)
+        classes = step_classes(self._context.plan)
 
         def check() -> None:
             with process.thread_pool(2, "preflight") as pool:
                 reads = [pool.submit(step_class.prefetch, self._context) for step_class in classes]
                 for step_class in classes:
+                    step_class.check(self._context)
                     step_class.preflight(self._context)
                 for read in reads:
                     read.result()
@@ -83,7 +92,7 @@ class PlanExecutor:
     def run(self, steps: Sequence[Step]) -> None:
         """Run the steps that are not done yet, retrying transient errors.
 
-        After a failure, running steps may finish but no new ones start; but see ``Step.blocks_only_dependents``.
+        After a failure, running steps may finish but no new ones start, unless the step can be given up.
 
         Raises:
             DrkitError: one or more steps failed; see ``combine_errors``.
@@ -121,21 +130,31 @@ class PlanExecutor:
                 self._context.reporter.warn(message)
 
     def _run_step(self, step: Step) -> None:
+        context = self._context
+        call = StepCall(
+            step=step, context=context, is_retry=step.id in context.started, task=NullTask(), record=self._record
+        )
         try:
             self._record(StatusEntry(step=step.id, status=RunStatus.STARTED))
-            self._run_with_retries(step)
+            result = run_or_give_up(call, lambda: self._run_with_retries(call))
+            self._record(
+                StatusEntry(step=step.id, status=RunStatus.DONE, result=result, unrestored=tuple(call.unrestored))
+            )
+            with self._lock:  # a new mapping, because other steps may be iterating over the old one
+                context.results = {**context.results, step.id: result}
         except BaseException as error:
-            if process.is_stopping() or not step.blocks_only_dependents:
+            if process.is_stopping() or not step.can_be_given_up:
                 self._failed.set()
             status = RunStatus.INTERRUPTED if process.is_stopping() else RunStatus.FAILED
-            self._record(StatusEntry(step=step.id, status=status, error=_error_message(error)))
+            stalled = isinstance(error.__cause__, Stalled)
+            self._record(StatusEntry(step=step.id, status=status, error=_error_message(error), stalled=stalled))
             raise
 
-    def _run_with_retries(self, step: Step) -> None:
-        is_retry = step.id in self._context.started
+    def _run_with_retries(self, call: StepCall) -> StepResult:
+        step = call.step
         for seconds in RETRY_DELAYS:
             try:
-                return self._run_once(step, is_retry=is_retry)
+                return self._run_once(call)
             except DrkitError as error:
                 if not error.transient or process.is_stopping() or self._failed.is_set():
                     raise
@@ -144,18 +163,11 @@ class PlanExecutor:
                 self._record(StepMessage(step=step.id, message_type="note", value=message))
                 if poll(self._failed.is_set, seconds=seconds):
                     raise
-            is_retry = True
-        return self._run_once(step, is_retry=is_retry)
+        return self._run_once(call)
 
-    def _run_once(self, step: Step, *, is_retry: bool) -> None:
-        context = self._context
-        with context.reporter.task(step.id) as task:
-            call = StepCall(step=step, context=context, is_retry=is_retry, task=task, record=self._record)
-            with self._diagnose(call):
-                result = context.sources.with_fallback(lambda: self._run_with_copies(call), self._warn_of_fallback)
-        self._record(StatusEntry(step=step.id, status=RunStatus.DONE, result=result, unrestored=tuple(call.unrestored)))
-        with self._lock:  # a new mapping, because other steps may be iterating over the old one
-            context.results = {**context.results, step.id: result}
+    def _run_once(self, call: StepCall) -> StepResult:
+        with self._context.reporter.task(call.step.id) as call.task, self._diagnose(call):
+            return self._context.sources.with_fallback(lambda: self._run_with_copies(call), self._warn_of_fallback)
 
     def _run_with_copies(self, call: StepCall) -> StepResult:
         with self._lock:
@@ -167,9 +179,9 @@ class PlanExecutor:
                 self._recorded_copies = in_use
         call.unrestored.clear()
         try:
-            return call.step.run(call) or StepResult()
+            return run_with_deadline(call)
         finally:
-            call.is_retry = True  # a run with the next copy has to clean up after this one
+            call.is_retry = True  # the next run has to clean up after this one
 
     def _warn_of_fallback(self, message: str) -> None:
         self._context.reporter.warn(message)
@@ -193,7 +205,7 @@ def combine_errors(errors: Mapping[str, BaseException]) -> BaseException:
     expected = {step: error for step, error in errors.items() if isinstance(error, DrkitError)}
     first = min(expected.values(), key=lambda error: error.transient)
     # Modify the error in place, because some classes carry additional attributes.
-    first.hint = "\n".join(dict.fromkeys(error.hint for error in expected.values() if error.hint))
+    first.hint = "\n".join(dict.fromkeys(line for error in expected.values() for line in error.hint.splitlines()))
     first.message = "\n".join(f"{step}: {error.message}" for step, error in expected.items())
     first.args = (first.message,)
     return first

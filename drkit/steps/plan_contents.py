@@ -49,3 +49,16 @@ class PendingData:
     """The PersistentVolumes that are not restored, so that their claims get new ones."""
     reattached_volumes: list[int] = field(default_factory=list)
     """The provider's ids of the old volumes that the new cluster takes over."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataLocation:
+    """How workloads reach the data of one source. They stay suspended if the source is given up."""
+
+    claims: tuple[Ref, ...] = ()
+    hosts: tuple[str, ...] = ()
+    """External host names, and Services as ``NAMESPACE/NAME``."""
+    cluster: Ref | None = None
+    """A CloudNativePG cluster."""
+    database: str = ""
+    """The name by which clients tell this data from the rest of the same server."""

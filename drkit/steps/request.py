@@ -57,6 +57,8 @@ class RestoreRequest(Value):
     """Use the newest state of each source at or before this time."""
     only: tuple[str, ...] = ()
     """Kinds of source, sources, or items inside a source."""
+    take: tuple[tuple[str, str], ...] = ()
+    """Pairs of a source and the recovery point to take it from, whatever the other sources come from."""
     paths: tuple[str, ...] = ()
     """The files and directories to restore from one source, relative to its root."""
     volumes: str = ""
@@ -75,6 +77,8 @@ class RestoreRequest(Value):
     """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
     accept_failures: bool = False
     """Go on without the data that an earlier attempt failed to restore: ``--resume --accept-data-loss``."""
+    give_up: tuple[str, ...] = ()
+    """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
     strict: bool = False
     """Fail if a server refuses any part of a source."""
 
@@ -85,7 +89,7 @@ class RestoreRequest(Value):
     @property
     def has_plan_options(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
-        options = (self.at, self.only, self.paths, self.volumes, self.mode, self.namespaces, self.expires)
+        options = (self.at, self.only, self.take, self.paths, self.volumes, self.mode, self.namespaces, self.expires)
         return self.point != LATEST or self.replace_servers or any(options)
 
     @property
@@ -110,6 +114,7 @@ class RestoreRequest(Value):
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.accept_data_loss),
             accept_data_loss=self.accept_data_loss or later.accept_data_loss,
+            give_up=(*self.give_up, *later.give_up),
             accept_failures=later.accept_data_loss,
         )
 

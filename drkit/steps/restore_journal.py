@@ -50,6 +50,7 @@ class StatusEntry(Value):
     since: float = 0.0
     """The monotonic seconds since the attempt started."""
     error: str = ""
+    stalled: bool = False
     result: StoredResult | None = None
     unrestored: tuple[UnrestoredItem, ...] = ()
 
@@ -84,6 +85,13 @@ class RestoreHistory:
     def steps(self) -> dict[str, RunStatus]:
         """The latest status of each step that was started."""
         return {entry.step: entry.status for entry in self.entries_of(StatusEntry) if entry.step}
+
+    @property
+    def stopped(self) -> frozenset[str]:
+        """The steps whose last run did not end by itself."""
+        last = {entry.step: entry for entry in self.entries_of(StatusEntry)}
+        unfinished = {RunStatus.STARTED, RunStatus.INTERRUPTED}
+        return frozenset(step for step, entry in last.items() if entry.stalled or entry.status in unfinished)
 
     @property
     def results(self) -> dict[str, StepResult]:

@@ -5,10 +5,11 @@ To add a step, derive a class from ``Step`` next to its subject, and add it to a
 
 from __future__ import annotations
 
+import shlex
 import threading
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
@@ -20,11 +21,13 @@ from pydantic import PlainSerializer, PlainValidator, computed_field
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Target
 from drkit.common.progress import Reporter, Task
+from drkit.common.text_format import shorten
 from drkit.common.values import Value
-from drkit.steps.plan_contents import PendingData, PlannedMachine, PlannedSource
+from drkit.steps.plan_contents import DataLocation, PendingData, PlannedMachine, PlannedSource
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.step_results import (
+    GivenUp,
     OldDnsRecord,
     RecoveredPoints,
     StepMessage,
@@ -75,8 +78,10 @@ class Step(Value):
     limit: ClassVar[ConcurrencyLimit | None] = None
     always_run: ClassVar[bool] = False
     """Repeat the step in every attempt, because its effect may have been reverted since."""
-    blocks_only_dependents: ClassVar[bool] = False
-    """If the step fails, still run the steps that do not depend on it."""
+    is_essential: ClassVar[bool] = True
+    """Without this step, ``source`` is not restored."""
+    retry_options: ClassVar[str] = ""
+    """What a later restore of ``source`` needs, to replace what this step has left half done."""
     loads_source: ClassVar[bool] = False
     """After this step, the target has one particular vault's copy of ``source``."""
     starts_pods: ClassVar[bool] = False
@@ -99,13 +104,38 @@ class Step(Value):
     def describe(self) -> str:
         return self.title.format_map(vars(self))
 
+    @property
+    def can_be_given_up(self) -> bool:
+        """Whether the restore can end without this step; ``drkit.steps.give_up`` says when it does."""
+        return bool(self.source) and self.category in {StepCategory.DATA, StepCategory.VERIFICATION}
+
+    def sources_at_stake(self, plan: RestorePlan) -> tuple[str, ...]:  # noqa: ARG002 - for subclasses
+        """Return the sources that are not restored if this step is given up."""
+        return (self.source,) if self.source and self.is_essential else ()
+
+    def is_only_for(self, sources: Collection[str], plan: RestorePlan) -> bool:
+        """Return whether a restore that gives up these sources does not need this step."""
+        return self.can_be_given_up and all(name in sources for name in self.sources_at_stake(plan) or (self.source,))
+
+    def is_skipped(self, context: RestoreContext) -> bool:
+        """Return whether earlier steps have left this one nothing to do."""
+        return self.is_only_for(context.given_up, context.plan)
+
+    def data_location(self, context: RestoreContext) -> DataLocation | None:  # noqa: ARG002 - for subclasses
+        """Return where workloads find what this step loads."""
+        return None
+
+    @classmethod
+    def check(cls, context: RestoreContext) -> None:
+        """Check what needs neither the target nor its secrets. ``--plan``, ``status`` and ``check`` ask this too."""
+
     @classmethod
     def prefetch(cls, context: RestoreContext) -> None:
         """Read small archives in the background, while the preflight checks run."""
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        """Check what the plan's steps of this class need, at the start of each attempt. Change nothing."""
+        """Check the target for the plan's steps of this class, at the start of each attempt. Change nothing."""
 
     @abstractmethod
     def run(self, call: StepCall) -> StepResult | None:
@@ -163,6 +193,8 @@ class RestorePlan(Value):
     """The plan's recovery steps have not run yet. Nothing else runs until then."""
     losses: tuple[str, ...] = ()
     """The reasons why the plan needs ``--accept-data-loss``."""
+    choices: tuple[str, ...] = ()
+    """How the user can avoid those losses."""
     overwrites: tuple[str, ...] = ()
     """The sources that replace data which may be newer than the backup."""
     skipped: tuple[str, ...] = ()
@@ -220,6 +252,8 @@ class RestoreContext:
     """It labels the created resources, and is the same in each attempt."""
     started: frozenset[str] = frozenset()
     """The ids of the steps that earlier attempts started."""
+    stopped: frozenset[str] = frozenset()
+    """Those of them that last ended by a signal, a kill or their deadline."""
     results: Mapping[str, StepResult] = field(default_factory=dict)
     """The results of the completed steps, by id."""
     _shared: dict[object, Any] = field(default_factory=dict, init=False)
@@ -232,6 +266,11 @@ class RestoreContext:
     @property
     def target(self) -> Target:
         return self.config.targets[self.plan.target]
+
+    @property
+    def given_up(self) -> set[str]:
+        """The sources that the restore goes on without."""
+        return {source for result in self.results_of(GivenUp) for source in result.sources}
 
     def shared(self, create: Callable[[RestoreContext], T]) -> T:
         """Return the attempt's one instance of something that several steps use, such as a connection."""
@@ -250,7 +289,7 @@ class RestoreContext:
         if self.sources[source].vault == RECOVERED:  # no vault lists such a point
             time = f" --at {self.request.at.isoformat()}" if self.request.at else ""
         renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
-        return f"drkit restore --to {self.plan.target}{time} --only {source}{renames}"
+        return f"drkit restore --to {self.plan.target}{time} --only {shlex.quote(source)}{renames}"
 
 
 @dataclass(kw_only=True)
@@ -303,4 +342,4 @@ class StepCall:
         Args:
             retry: the command or action that restores the item once the cause is fixed.
         """
-        self.unrestored.append(UnrestoredItem(step=self.step.id, what=what, reason=reason, retry=retry))
+        self.unrestored.append(UnrestoredItem(step=self.step.id, what=what, reason=shorten(reason), retry=retry))

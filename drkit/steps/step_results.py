@@ -29,6 +29,15 @@ class StepResult(Value):
     roles_created: tuple[str, ...] = ()
 
 
+class GivenUp(StepResult):
+    """The restore goes on without this step, and without ``sources``."""
+
+    unmasked = ("sources",)
+
+    skipped: bool = True
+    sources: tuple[str, ...]
+
+
 class RecoveredPoints(StepResult):
     """The ids of the recovery points that a ``RecoveryStep`` has created on this machine."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -30,6 +31,8 @@ class Site:
     vaults: Mapping[str, BorgVault]
     verifier: Verifier
     file: Path
+    started: float = field(default_factory=time.monotonic, compare=False)
+    """When the command started, which is where the RTO of a restore begins."""
     _read_ahead: dict[str, Future[tuple[Catalog, bool]]] = field(default_factory=dict, init=False, compare=False)
 
     def vault(self, name: str) -> BorgVault:
@@ -116,7 +119,7 @@ def open_site(
         uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
     """
-    file = find_config(config_file)
+    started, file = time.monotonic(), find_config(config_file)
     config = read_own_config(file, claim_name=claim_name)[0] if uses_records or claim_name else load_config(file)
     if lock_wait is not None:
         capped = {
@@ -124,4 +127,4 @@ def open_site(
             for name, vault in config.vaults.items()
         }
         config = config.model_copy(update={"vaults": capped})
-    return Site(config, open_vaults(config, pruning=pruning), load_verifier(config), file)
+    return Site(config, open_vaults(config, pruning=pruning), load_verifier(config), file, started)

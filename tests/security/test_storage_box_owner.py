@@ -237,12 +237,12 @@ def test_swapped_repository_is_detected(backups: TwoVaultBackups) -> None:
     )
 
 
-def test_restore_warns_of_a_hidden_newest_point(backups: TwoVaultBackups) -> None:
+def test_restore_asks_about_a_hidden_newest_point(backups: TwoVaultBackups) -> None:
     """A later write hides a rollback from Borg, but this machine has recorded the missing point."""
     backups.drop_offsite()
     backups.replace_repository(backups.snapshot)
     backups.site.borg("create", f"{backups.repository}::unrelated", "drkit.yaml")
-    plan = backups.site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
+    plan = backups.site.run("restore", "--to", "spare", "--plan", "--json", expect=16).json()["plan"]
     assert {source["point"] for source in plan["sources"]} == {backups.older["id"]}
     assert any(backups.newest["id"] in warning for warning in plan["warnings"])
 

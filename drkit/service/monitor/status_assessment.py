@@ -54,6 +54,7 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         *_check_local_records(facts),
         *_check_unread_archives(facts),
         *_check_storage_boxes(facts),
+        *_check_targets(facts),
         *_check_setup(facts),
         *_check_wal_archiving(facts),
     ]
@@ -140,6 +141,12 @@ def _check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:
     for status in facts.continuous:
         if status.problem:
             yield _risk(f"wal/{status.source}", f"{status.source}: {status.problem}", "drkit check")
+
+
+def _check_targets(facts: StatusFacts) -> Iterator[Finding]:
+    for target in facts.targets:
+        if target.severity is not Severity.OK:
+            yield (_risk if target.is_failure else _note)(target.subject, target.message, target.hint)
 
 
 def _check_unread_archives(facts: StatusFacts) -> Iterator[Finding]:

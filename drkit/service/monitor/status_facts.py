@@ -9,6 +9,7 @@ from typing import Self
 
 from drkit.backup.read_log import ReadCoverage
 from drkit.backup.recoverability import Recoverability
+from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
 from drkit.providers.hetzner.storage_box import StorageBox
@@ -196,6 +197,7 @@ class StatusFacts:
         shrinkage: each unaccepted loss, with the id of the point that reports it.
         scheduler: None if the scheduler was not checked.
         onsite_vaults: the location of each vault that would be lost together with its sources.
+        targets: whether a restore to each target would start.
         unused_vaults: the vaults that no source is configured for.
     """
 
@@ -212,5 +214,6 @@ class StatusFacts:
     shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
     scheduler: SchedulerFacts | None = None
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)
+    targets: tuple[Finding, ...] = ()
     unused_vaults: frozenset[str] = frozenset()
     continuous: tuple[ContinuousStatus, ...] = ()

@@ -11,14 +11,18 @@ from drkit.common import host_keys, process
 from drkit.common.check_runner import CheckRunner, CheckSpec, skipped, warning
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
-from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
+from drkit.common.errors import DrkitError, HostKeyError, NoRepository, PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
+from drkit.common.progress import make_reporter
 from drkit.common.values import Value
+from drkit.restore.assess_plan import assess_targets
+from drkit.restore.open_backups import backups_of
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.sources.kinds import KINDS
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
+from drkit.vault.site import open_site
 from drkit.vault.ssh_multiplexer import SshConnections
 
 _SELF_TEST_SECONDS = 60.0
@@ -71,6 +75,8 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     results += [check.wait() for check in security]
     # After the other checks of the vaults, because it reads the topology from them.
     results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]
+    if config.targets and not any(check.wait().is_failure for check in running_basic):
+        results += _check_restores(file)
     escrow = _check_escrow(config, read_config_text(file)).replace(subject="escrow")
     return CheckReport.of([*results, escrow])
 
@@ -82,6 +88,16 @@ def run_target_checks(config: Config) -> CheckReport:
     return CheckReport.of(
         [result.replace(**failure) if result.severity is Severity.WARNING else result for result in results]
     )
+
+
+def _check_restores(file: Path) -> list[Finding]:
+    try:
+        site = open_site(file, lock_wait=1)
+        return assess_targets(backups_of(site, site.list_backups("")[0], make_reporter()))
+    except NoRepository:
+        return []
+    except DrkitError as error:
+        return [warning(f"cannot be checked: {error.message}", error.hint).replace(subject="restore")]
 
 
 def _check_escrow(config: Config, text: str) -> Finding:

@@ -7,22 +7,24 @@ from functools import partial
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
 from drkit.common.config.command_section import CommandSourceConfig
-from drkit.common.errors import RestoreFailed, SourceFailed
+from drkit.common.errors import PrerequisiteRefused, SourceFailed
 from drkit.common.text_format import join_truncated, printable
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
-from drkit.sources.objects.restore.refused_objects import CONTINUE_HINT, may_omit_data, refusal_lookup
+from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import resume_patch
 from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
+from drkit.steps.plan_contents import DataLocation
 from drkit.steps.request import FROM_BACKUP, RestoreMode
-from drkit.steps.step import RestorePlan, Step, StepCall
+from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 
+_WORKLOADS = ("deployments", "statefulsets", "daemonsets")
 _START_SECONDS = 600.0
 _START_POLL_SECONDS = 2.0
 _RECREATE_SECONDS = 20.0
@@ -43,7 +45,6 @@ class LoadDump(Step):
     action = "load-dump"
     title = "load the dump in a pod of {workload}"
     limit = VOLUME_LIMIT
-    blocks_only_dependents = True
     loads_source = True
 
     workload: Ref
@@ -52,25 +53,27 @@ class LoadDump(Step):
     def subject(self) -> str:
         return self.source.partition("/")[2]
 
+    def data_location(self, context: RestoreContext) -> DataLocation:
+        dump, namespace = CommandDetails.of(context.sources[self.source]), self.workload.namespace
+        return DataLocation(
+            claims=tuple(Ref(namespace, name) for name in dump.claims),
+            hosts=tuple(f"{namespace}/{name}" for name in dump.services),
+        )
+
     def run(self, call: StepCall) -> LoadedDump:
         retry = call.context.retry_command(self.source)
         try:
             return self._load_and_compare(call, retry)
         except SourceFailed as error:
-            if error.transient:
+            if error.transient or call.context.plan.mode.is_rebuild:
                 raise
-            refused = isinstance(error, _PrerequisiteRefused)
-            # Unless the server cannot start at all, its clients would be resumed on an empty database.
-            if call.context.plan.mode.is_rebuild and not may_omit_data(call, refused=refused):
-                raise RestoreFailed(f"{self.source}: {error.message}", CONTINUE_HINT) from error
-            if refused:
-                retry = f"stop its clients, restore the refused object, then: {retry}"
+            # A running cluster has its previous data again, and no clients that wait.
             call.partial(self.source, reason="; ".join(error.message.splitlines()), retry=retry)
             return LoadedDump()
 
     def _load_and_compare(self, call: StepCall, retry: str) -> LoadedDump:
         api, entry, plan, source = admin_api(call), self._source_config(call), call.context.plan, call.source
-        is_new = plan.mode.is_rebuild or bool(plan.namespaces)
+        is_new = plan.mode.is_rebuild or bool(plan.namespaces) or self._is_suspended(api)
         pod = self._start_workload(api, entry, call) if is_new else find_workload_pod(api, entry)
         _require_own_storage(pod, plan)
         save = _save_policy(pod, plan)
@@ -89,6 +92,14 @@ class LoadDump(Step):
             api.delete(path, uid=pod.pod["metadata"]["uid"])
         return result
 
+    def _is_suspended(self, api: KubeClient) -> bool:
+        """Return whether an earlier restore has given up this dump."""
+        namespace, name = self.workload
+        workloads = (
+            get_if_exists(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}") for plural in _WORKLOADS
+        )
+        return any(workload and resume_patch(workload) for workload in workloads)
+
     def _source_config(self, call: StepCall) -> CommandSourceConfig:
         """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
         entry = CommandDetails.of(call.source).settings
@@ -101,7 +112,7 @@ class LoadDump(Step):
         namespace, name = self.workload
         claims = CommandDetails.of(call.source).claims
         needed = {f"persistentvolumeclaims/{claim}": claim_path(Ref(namespace, claim)) for claim in claims}
-        for plural in ("deployments", "statefulsets", "daemonsets"):
+        for plural in _WORKLOADS:
             path = needed[f"{plural}.apps/{name}"] = f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"
             if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
                 api.patch(path, patch)
@@ -109,7 +120,7 @@ class LoadDump(Step):
         for label, path in needed.items():
             reason = refusal(f"manifests/{namespace}/{label}")
             if reason and not poll(partial(get_if_exists, api, path), seconds=_RECREATE_SECONDS):
-                raise _PrerequisiteRefused(f"{label} was refused: {reason}")
+                raise PrerequisiteRefused(f"{label} was refused: {reason}", "restore the refused object")
         return wait_for(
             f"a ready pod of {self.workload}",
             lambda: _find_ready_pod(api, entry),
@@ -165,10 +176,6 @@ def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
     for volume in fields.items(pod.pod, "spec", "volumes"):
         if volume["name"] in pod.data_volumes() and shared & volume.keys():
             raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
-
-
-class _PrerequisiteRefused(SourceFailed):
-    """The workload of a dump, or one of its claims, could not be applied."""
 
 
 def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:

@@ -81,7 +81,7 @@ class ServerFiles(SourceKind[ServerFilesDetails]):
 
     name = "server-files"
     details = ServerFilesDetails
-    traits = SourceTraits(removable=True, listed_through=("manifests",))
+    traits = SourceTraits(removable=True, comes_and_goes=True, listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.nodes:

@@ -155,6 +155,8 @@ class Databases(SourceKind[DumpDetails]):
 
         target = config.targets.get(request.target)
         rebuilds = target is not None and not (target.databases_only or request.only or request.is_rehearsal)
+        # A clone would have all databases from the same time.
+        rebuilds = rebuilds and not any(source.startswith(self.name) for source, _ in request.take)
         return [RecoverFromWal(keep_files=rebuilds)]
 
     def list_databases(self, api: KubeClient, cluster: Ref) -> Iterable[str]:

@@ -20,15 +20,16 @@ from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import Server
-from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
+from drkit.common.errors import PrerequisiteRefused, RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.volumes import volume_archive, volume_claims
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.volume_merge import format_names, merge_files
+from drkit.steps.plan_contents import DataLocation
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
-from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, Step, StepCall, StepCategory
+from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import Infrastructure
@@ -55,38 +56,29 @@ class _ClaimStep(Step):
     def subject(self) -> str:
         return str(self.claim)
 
-    def report_missing_claim(self, call: StepCall) -> bool:
-        """Make the step partial and return True if its claim does not exist."""
-        if get_if_exists(admin_api(call), claim_path(self.claim)) is not None:
-            return False
-        retry = f"create the claim, then: {call.context.retry_command(self.source)}"
-        call.partial(self.source, reason=f"claim {self.claim} not found", retry=retry)
-        return True
+    def data_location(self, context: RestoreContext) -> DataLocation:  # noqa: ARG002 - the claim is a field
+        return DataLocation(claims=(self.claim,))
 
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
         """Yield the claim's directory, after provisioning and mounting its volume if necessary."""
         api, machines = admin_api(call), call.context.shared(TargetMachines)
         old_node = VolumeDetails.of(call.source).node
-        try:
-            with ExitStack() as stack:
-                preferred = choose_node(inventory.list_nodes(api), machines.successors().get(old_node, old_node))
-                _bind_claim(api, self.claim, preferred)
-                access = ClaimAccess(api, self.claim, cache(lambda name: _connect(name, call, stack)))
-                with access.open(writable=True, preferred_node=preferred) as directory:
-                    if machines.planned and not directory.is_mount:  # a new node has no static volumes yet
-                        directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
-                    yield directory
-        except SourceFailed as error:
-            if error.transient:
-                raise
-            raise RestoreFailed(error.message, error.hint or "fix the cause, then continue with --resume") from error
+        with ExitStack() as stack:
+            preferred = choose_node(inventory.list_nodes(api), machines.successors().get(old_node, old_node))
+            _bind_claim(api, self.claim, preferred)
+            access = ClaimAccess(api, self.claim, cache(lambda name: _connect(name, call, stack)))
+            with access.open(writable=True, preferred_node=preferred) as directory:
+                if machines.planned and not directory.is_mount:  # a new node has no static volumes yet
+                    directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+                yield directory
 
 
 class LoadVolume(_ClaimStep):
     """Fills an empty volume."""
 
     action = "load-volume"
+    retry_options = " --volumes backup"
     title = "provision the volume on the replacement node and unpack its files"
     loads_source = True
 
@@ -97,8 +89,6 @@ class LoadVolume(_ClaimStep):
         return "mount the old volume; unpack the backup only if it is empty" if self.survived else self.title
 
     def run(self, call: StepCall) -> StepResult:
-        if self.report_missing_claim(call):
-            return StepResult(skipped=True)
         api, path, restore_id = admin_api(call), claim_path(self.claim), call.context.restore_id
         with self.open_claim(call) as directory:
             node = directory.node
@@ -135,6 +125,7 @@ class VerifyVolume(_ClaimStep):
     """Reads the volume as a backup would."""
 
     action = "verify-volume"
+    retry_options = " --volumes backup"
     title = "read the files back; compare names, contents, owners, modes, times and attributes"
     category = StepCategory.VERIFICATION
 
@@ -169,8 +160,6 @@ class MergeFiles(_ClaimStep):
         return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
 
     def run(self, call: StepCall) -> StepResult:
-        if self.report_missing_claim(call):
-            return StepResult(skipped=True)
         request = call.context.request
         prefer = FROM_BACKUP if request.is_rehearsal else request.volumes  # a rehearsal's namespace is its own
         with self.open_claim(call) as directory:
@@ -188,6 +177,10 @@ class ReattachVolumes(Step):
     title = "take over Hetzner volumes: {volumes}"
 
     volumes: str
+
+    @property
+    def can_be_given_up(self) -> bool:
+        return True
 
     def run(self, call: StepCall) -> None:
         infrastructure = call.context.shared(Infrastructure)
@@ -229,7 +222,7 @@ def _bind_claim(api: KubeApi, claim: Ref, node_name: str) -> None:
     def check_bound() -> None:
         obj = get_if_exists(api, claim_path(claim))
         if obj is None:
-            raise RestoreFailed(f"claim {claim} not found", "apply it, then continue with --resume")
+            raise PrerequisiteRefused(f"claim {claim} not found", "create the claim")
         if name := fields.text(obj, "spec", "volumeName"):
             volumes = list_if_served(api, volume_claims.VOLUMES)
             if any(fields.name(volume) == name and fields.mapping(volume, "spec", "claimRef") for volume in volumes):

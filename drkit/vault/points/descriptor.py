@@ -75,6 +75,8 @@ class SourceTraits(Value):
     """Whether a restore uses a partial backup, and completes it from older ones."""
     removable: bool = False
     """Whether a source can cease to exist."""
+    comes_and_goes: bool = False
+    """Whether that is routine, as for nodes, and needs no warning."""
     listed_with: tuple[str, ...] = ()
     """Other kinds whose presence in a point shows that the backup has looked for this kind too."""
     listed_through: tuple[str, ...] = ()

@@ -28,6 +28,8 @@ class RecoverySet:
 
     chosen: tuple[SelectedSource, ...]
     warnings: tuple[str, ...] = ()
+    omitted: tuple[SelectedSource, ...] = ()
+    """The last backup of each source that is left out because it was removed."""
 
 
 def matches_selector(source: SourceEntry, selector: str) -> bool:
@@ -58,6 +60,7 @@ def select_newest(
     at: datetime | None = None,
     only: Sequence[str] = (),
     expected: ExpectedSources | None = None,
+    taken: Sequence[SelectedSource] = (),
 ) -> RecoverySet:
     """Select the newest restorable archive of each source at or before ``at``.
 
@@ -68,6 +71,7 @@ def select_newest(
         points: newest first.
         only: ``--only`` values; empty selects everything.
         expected: the configured sources. If None, no source counts as removed.
+        taken: the backups that the user has chosen, whatever their time.
 
     Raises:
         NoSuchPoint: there is no matching backup by that time.
@@ -82,9 +86,12 @@ def select_newest(
     dropped = [choice for choice in newest.values() if expected and _is_dropped(choice, eligible, only, expected)]
     for choice in dropped:
         del newest[choice.source.name]
-    omitted = [choice for choice in dropped if is_selected(choice.source, only)]
+    newest |= {choice.source.name: choice for choice in taken}
+    omitted = [choice for choice in dropped if is_selected(choice.source, only) and choice.source.name not in newest]
     chosen = _apply_selectors(newest.values(), only, "by that time" if at else "yet", omitted)
-    return RecoverySet(chosen, _selection_warnings(chosen, omitted, eligible))
+    automatic = [choice for choice in chosen if choice not in taken]
+    missed = [choice for choice in omitted if not choice.source.traits.comes_and_goes]
+    return RecoverySet(chosen, _selection_warnings(automatic, missed, eligible), tuple(omitted))
 
 
 def _selection_warnings(

@@ -11,6 +11,7 @@ from drkit.backup.diff_points import diff_points
 from drkit.backup.inspect_points import show_point
 from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.config.model import Config
+from drkit.common.errors import RestoreFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract
@@ -106,7 +107,7 @@ def test_source_is_restored_by_its_own_step(toy_site: Site, todo: Path) -> None:
 def test_failed_restore_is_resumed_from_the_journal(toy_site: Site, todo: Path) -> None:
     back_up(toy_site)
     shutil.rmtree(todo.parent)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(RestoreFailed, match="No such file"):
         restore(toy_site, RestoreRequest(target="here"), pytest.fail, PlainReporter())
     todo.parent.mkdir()
     assert resume(toy_site, RestoreRequest(target="here"), pytest.fail, PlainReporter()).verified

@@ -109,13 +109,13 @@ def test_refused_cluster_is_named_with_its_databases(site: ClusterSite) -> None:
     with restoring(site, steps=(load,)) as work:
         work.run("apply")
         work.run(RecreateCluster(cluster=Ref("shop", "db")))
-        cluster, database = work.unrestored
+        (database,) = work.unrestored
         for step_class in DatabaseStep.__subclasses__():
             assert work.run(step_class.model_validate(dict(load))).skipped
         work.run("owners")
         work.run("objects")
-    assert cluster[:2] == ("Cluster shop/db", "invalid")
-    assert database[2] == "drkit restore --to new --only database/shop/db/orders"
+    assert database[:2] == ("database/shop/db/orders", "Cluster shop/db was refused: invalid")
+    assert database[2].endswith(", then: drkit restore --to new --only database/shop/db/orders")
 
 
 @pytest.mark.parametrize("strict", [True, False])

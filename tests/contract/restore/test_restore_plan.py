@@ -16,6 +16,7 @@ from typer.testing import CliRunner, Result
 
 from drkit.backup.create_point import create_point
 from drkit.cli.main import app
+from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
@@ -27,6 +28,8 @@ from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.step import RestorePlan
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.descriptor import UncoveredVolume
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.manifest_export import export
 from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
@@ -74,7 +77,6 @@ class FakeSource:
 
 SOURCES = (
     FakeSource("datastore", details={"datastore": "embedded-etcd", "server": "k3s-mgr", "k3s": "v1.34.4+k3s1"}),
-    FakeSource("manifests", details={"versions": {"kubernetes": "v1.34.4+k3s1"}}),
     FakeSource("server-files/k3s-mgr", details={"node": "k3s-mgr"}),
     FakeSource("topology", content=json.dumps(TOPOLOGY).encode()),
     FakeSource(
@@ -84,6 +86,15 @@ SOURCES = (
     ),
     FakeSource("globals/postgres/main-db", ("databases",)),
 )
+
+
+def exported_objects() -> FakeSource:
+    clusters = resource("clusters", "Cluster", "postgresql.cnpg.io")
+    with memory_api() as api:
+        api.resources.append(clusters)
+        api.add(clusters, {"metadata": {"namespace": "postgres", "name": "main-db"}, "spec": {"instances": 1}})
+        exported = export(connect(api.access))
+    return FakeSource("manifests", content=exported.archive, details=exported.details)
 
 
 class RestoreCli:
@@ -96,7 +107,11 @@ class RestoreCli:
         config = load_config(self._file)
         volume = UncoveredVolume("docfast", "uploads", "1Gi", "local-path", ("Deployment docfast/web",))
         assert create_point(
-            site_of(config, open_vaults(config)), SOURCES, SystemClock(), PlainReporter(), uncovered=[volume]
+            site_of(config, open_vaults(config)),
+            (*SOURCES, exported_objects()),
+            SystemClock(),
+            PlainReporter(),
+            uncovered=[volume],
         ).descriptor.complete
 
     def run(self, *arguments: str, command: str = "restore", expect: int = 0) -> Result:
@@ -144,7 +159,7 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert ids[0] == "network"
     assert ids[-1] == "dns"
     assert "load postgres/main-db/docfast" in ids
-    assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES}
+    assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES} | {"manifests"}
     assert all(entry["age"] >= 0 for entry in plan["sources"])
     assert cli.plan("--to", "new-cluster")["steps"] == plan["steps"]
     fresh = cli.plan("--to", "new-cluster", "--mode", "manifests")
@@ -213,7 +228,9 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: Restor
     reduced_config = cli.without("databases")
     refused = cli.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
     assert "only vault databases has database/postgres/main-db/docfast" in refused.stderr
-    assert "no backup of docfast/uploads" in refused.stderr, "the option would accept this loss too"
+    assert "no backup of 1 of 1 CloudNativePG clusters, docfast/uploads" in refused.stderr, (
+        "the option would accept this loss too"
+    )
     assert "add vaults.databases again" in refused.stderr
     cli.run("--config", reduced_config, "--into", str(tmp_path / "out"), command="extract", expect=4)
     assert not (tmp_path / "out").exists()

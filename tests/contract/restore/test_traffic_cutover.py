@@ -15,13 +15,15 @@ from typing import Any
 import pytest
 
 from drkit.common.config.loader import load_config
+from drkit.common.config.sections import HealthUrl
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
 from drkit.restore import teardown
 from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
-from drkit.steps.step_results import OldDnsRecord
+from drkit.restore.traffic_cutover import CheckHealth
+from drkit.steps.step_results import GivenUp, OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
@@ -251,6 +253,23 @@ def test_the_load_balancer_waits_for_health(
     assert result.addresses
     assert not result.is_new_entry
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
+
+
+def test_traffic_moves_although_a_site_has_no_data(
+    api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
+) -> None:
+    case = start_restore(api, tmp_path, port)
+    case.results["load blog"], machines.healthy = GivenUp(sources=("database/blog",)), False
+    with pytest.raises(RestoreFailed) as stopped:
+        case.run("balancer")
+    assert "--resume --accept-data-loss" in stopped.value.hint
+    moved = case.with_options(accept_failures=True).run("balancer")
+    case.results["balancer"] = moved.replace(addresses=("127.0.0.1",))
+    with site(503) as blog:
+        case.with_config(health=[HealthUrl(url=f"http://shop.example.org:{blog}/health?deep=1")]).run(
+            CheckHealth(through_balancer=True)
+        )
+    assert "answers 503" in case.unrestored[0][1]
 
 
 def test_floating_ip_is_moved_without_a_load_balancer(api: HetznerStandIn, tmp_path: Path, port: int) -> None:

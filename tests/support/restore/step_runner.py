@@ -17,6 +17,7 @@ from drkit.restore.attempt import start_attempt
 from drkit.restore.open_backups import Backups
 from drkit.restore.restore_report import RestoreReport
 from drkit.steps.executor import PlanExecutor
+from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
@@ -159,7 +160,7 @@ class StepRunner:
         if isinstance(step, str):
             step = next(planned for planned in self.context.plan.steps if planned.action == step)
         call = self.call(step, is_retry=is_retry)
-        self.results[step.id] = step.run(call) or StepResult()
+        self.results[step.id] = run_or_give_up(call, lambda: run_with_deadline(call))
         self.unrestored = [(item.what, item.reason, item.retry) for item in call.unrestored]
         return self.results[step.id]
 

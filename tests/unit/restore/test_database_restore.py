@@ -178,7 +178,11 @@ def test_plan_lists_its_sources_with_their_age() -> None:
 def test_plan_is_refused_if_database_was_removed_from_target(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSN", "dbname=a")
     with pytest.raises(PreflightFailed, match="no longer has database b"):
-        StepRunner(_plan(["a", "b"], "database/a", "database/b"), config=_planning().config).preflight()
+        StepRunner(
+            _plan(["a", "b"], "database/a", "database/b"),
+            [source("database/a"), source("database/b")],
+            config=_planning().config,
+        ).preflight()
 
 
 def test_journal_records_plan_step_status_and_completion() -> None:

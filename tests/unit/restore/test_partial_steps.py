@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 
 import pytest
@@ -12,7 +13,7 @@ from drkit.common.values import to_document
 from drkit.restore.restore_report import RestoreReport
 from drkit.steps.step import ConcurrencyLimit, StepCall
 from drkit.steps.step_results import StepResult
-from tests.support.restore.step_runner import FakeStep, make_plan, run_plan
+from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan
 
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
@@ -90,7 +91,7 @@ def test_hint_has_the_complete_command_to_resume(hint: str, *, resumable: bool) 
 def test_failure_can_block_only_the_dependent_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     ran: list[str] = []
     monkeypatch.setattr(FakeStep, "limit", ConcurrencyLimit("serial", 1))
-    monkeypatch.setattr(FakeStep, "blocks_only_dependents", True)
+    monkeypatch.setattr(FakeStep, "can_be_given_up", True)
     FakeStep.work = {"db": _fail, "run": lambda call: ran.append(call.step.id)}
     steps = FakeStep(name="db"), FakeStep(name="run files"), FakeStep(name="run dns", needs=("db", "run files"))
     with pytest.raises(RestoreFailed, match="db: connection lost"):
@@ -102,3 +103,7 @@ def test_skipped_source_is_not_called_verified() -> None:
     report = run_plan(make_plan().replace(skipped=("command/shop/db",)))
     assert not report.verified
     assert report.report.with_suffix(".txt").read_text().endswith("sources not verified: 1, see the warnings\n")
+
+
+def test_rto_begins_with_the_command() -> None:
+    assert run_plan(make_plan(), make_backups(started=time.monotonic() - 100)).rto_seconds >= 100

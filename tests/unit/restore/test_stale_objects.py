@@ -15,9 +15,14 @@ from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore import cluster_api, stale_objects
+from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
+from drkit.sources.postgres.restore.database_steps import LoadDatabase
+from drkit.sources.volumes.volume_steps import LoadVolume
 from drkit.vault.points.descriptor import UncoveredVolume
+from tests.support.builders import source
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
+from tests.support.restore.step_runner import StepRunner, make_plan
 
 OLD, NEW = "2026-03-01T10:00:00Z", "2026-03-01T12:00:00Z"
 REQUEST = CleanupRequest("restore-1", datetime(2026, 3, 1, 11, tzinfo=UTC))
@@ -174,16 +179,12 @@ def test_workload_pinned_to_an_old_node_is_reported() -> None:
 
 def test_lost_claim_is_recorded_and_recreated_unbound() -> None:
     operations = plan_cleanup(by_kind(*OBJECTS), SKIP_DB_CLAIM).operations
-    recorded = json.loads((operations[0].content or {})["data"]["claims"])
-    assert list(recorded) == ["app/files"]
-    recreate = next(
-        operation
-        for operation in operations
-        if operation.verb == "apply" and operation.description.startswith("PersistentVolumeClaim")
-    )
-    assert recreate.content == recorded["app/files"]
-    assert recorded["app/files"]["spec"] == {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"]}
-    assert "annotations" not in recorded["app/files"]["metadata"]
+    _, record, recreate = (operation for operation in operations if operation.verb == "apply")
+    assert record.content
+    assert recreate.content
+    assert plan_cleanup(by_kind(record.content), SKIP_DB_CLAIM).operations[-1] == recreate  # after a crash
+    assert recreate.content["spec"] == {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"]}
+    assert "annotations" not in recreate.content["metadata"]
 
 
 def test_unbound_claim_loses_its_selected_node() -> None:
@@ -362,7 +363,57 @@ def test_static_volume_stays_bound_if_a_new_node_can_hold_it() -> None:
     assert renamed.lost
     assert renamed.warnings == ("PersistentVolume pv was on the missing node w1: create it again for a new node",)
     request = replace(REQUEST, nodes=frozenset({"new1"}), successors={"w1": "new1"})
-    record, *_, moved, claim = plan_cleanup(objects, request).operations
+    *before, moved, claim = plan_cleanup(objects, request).operations
     assert '"values": ["new1"]' in json.dumps(moved.content)
-    assert record.content is not None
-    assert plan_cleanup(by_kind(record.content), request).operations == (moved, claim)  # after a crash
+    records = [operation.content or {} for operation in before if operation.verb == "apply"]
+    assert plan_cleanup(by_kind(*records), request).operations == (moved, claim)  # after a crash
+
+
+def test_large_claims_fit_into_their_records() -> None:
+    claims = [bound_claim(name, name) for name in "abcdefgh"]
+    for claim in claims:
+        claim["metadata"]["annotations"]["note"] = "\1" * 250_000
+    operations = plan_cleanup(by_kind(*claims, *(local_volume(name, name) for name in "abcdefgh")), REQUEST).operations
+    assert max(len(json.dumps(item.content)) for item in operations if "/configmaps/" in item.path) < 2**20
+
+
+def test_claim_whose_record_is_refused_is_kept_and_named(api_server: MemoryApi) -> None:
+    api_server.fail("configmaps/drkit-restore-", status=422, times=100, body=b'{"message": "too long"}')
+    cleanup = cluster_api.remove_stale_objects(connect(api_server.access), SKIP_DB_CLAIM)
+    assert cleanup.refused == {"PersistentVolumeClaim app/files": "too long"}
+    assert "/api/v1/persistentvolumeclaims files" in state(api_server)
+    assert "/api/v1/nodes srv1" not in state(api_server)
+
+
+@pytest.mark.parametrize(
+    ("given_up", "suspended"),
+    [
+        ("database/x", {"web", "vague", "argo"}),
+        ("database/x_test", {"test", "vague", "argo"}),
+        ("volumes/files", {"wiki", "argo"}),
+    ],
+)
+def test_only_the_users_of_missing_data_stay_suspended(
+    api_server: MemoryApi, given_up: str, suspended: set[str]
+) -> None:
+    pods = {
+        "test": {"containers": [{"args": ["postgres://x:secret@db-rw.app/x_test"]}]},
+        "vague": {"containers": [{"args": ["--host=db-rw"]}]},
+        "wiki": {"volumes": [{"persistentVolumeClaim": {"claimName": "files"}}]},
+        "argo": {"containers": [{"image": "quay.io/argoproj/argocd:v3"}]},
+    }
+    for name, pod in pods.items():
+        api_server.add(DEPLOYMENTS, make_object(DEPLOYMENTS, name, spec={"replicas": 1, "template": {"spec": pod}}))
+    api = connect(api_server.access)
+    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
+    steps = (
+        *(LoadDatabase(cluster=Ref("app", "db"), database=name, source=f"database/{name}") for name in ("x", "x_test")),
+        LoadVolume(claim=Ref("app", "files"), source="volumes/files"),
+    )
+    runner = StepRunner(make_plan(*steps, give_up=(given_up,)), [source(given_up)], api=api)
+    runner.run(next(step for step in steps if step.source == given_up))
+    runner.run(ResumeWorkloads())
+    assert {
+        item["metadata"]["name"] for item in api_server.objects[DEPLOYMENTS.path] if not item["spec"]["replicas"]
+    } == suspended
+    assert {what for what, _, _ in runner.unrestored} == {f"Deployment app/{name}" for name in suspended}

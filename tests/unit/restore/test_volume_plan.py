@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from drkit.common.errors import PreflightFailed, UsageError
+from drkit.common.errors import PreflightFailed, RestoreFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProviderVolume
 from drkit.sources.objects.restore.database_clients import find_database_clients, find_database_references
@@ -164,7 +164,7 @@ def test_volume_is_verified_even_if_fencing_was_skipped(monkeypatch: pytest.Monk
     runner = StepRunner(make_plan(load, verify), [builders.source(load.source)])
     monkeypatch.setattr(VerifyVolume, "open_claim", Mock(side_effect=RuntimeError("opened")))
     runner.results.update({"fence": StepResult(skipped=True), load.id: StepResult()})
-    with pytest.raises(RuntimeError, match="opened"):
+    with pytest.raises(RestoreFailed, match="opened"):
         runner.run(verify)
     runner.results[load.id] = StepResult(skipped=True)
     assert runner.run(verify).skipped

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from datetime import datetime
 from operator import not_
 from typing import Final
@@ -24,7 +24,16 @@ from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
-from drkit.sources.objects.restore.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
+from drkit.sources.objects.restore.suspend_workloads import (
+    ObjectIdentity,
+    is_deployment_replica_set,
+    object_identity,
+    resume_patch,
+    suspend_patch,
+    unannotate_patch,
+)
+from drkit.sources.objects.restore.workloads_to_suspend import workloads_without_data
+from drkit.steps.plan_contents import DataLocation
 
 NODE_READY_SECONDS = 600.0
 """Includes the time to pull the images of the network plugin."""
@@ -64,19 +73,27 @@ def remove_stale_objects(api: KubeApi, request: CleanupRequest) -> CleanupPlan:
 
     Raises:
         RestoreFailed: stale objects keep reappearing.
-        KubeRefused: the API server rejects a request.
+        KubeRefused: the API server rejects a request that is not about a claim.
     """
     first = cleanup = stale_objects.plan_cleanup(_list_for_cleanup(api), request)
+    refused: dict[str, str] = {}
+    pending: list[str] = []
     for _ in range(_CLEANUP_ROUNDS):
-        if not cleanup.operations:
-            return first
         for operation in cleanup.operations:
-            perform_operation(api, operation)
-        cleanup = stale_objects.plan_cleanup(_list_for_cleanup(api), request)
-    if not cleanup.operations:
-        return first
+            try:
+                if operation.description not in refused:
+                    perform_operation(api, operation)
+            except KubeRefused as error:
+                if error.transient or not operation.description.startswith(stale_objects.CLAIMS.kind):
+                    raise
+                refused[operation.description] = error.reason
+        if cleanup.operations:
+            cleanup = stale_objects.plan_cleanup(_list_for_cleanup(api), request)
+        pending = [operation.description for operation in cleanup.operations if operation.description not in refused]
+        if not pending:
+            return replace(first, refused=refused)
     raise RestoreFailed(
-        f"{cleanup.operations[0].description} keeps reappearing ({len(cleanup.operations)} changes pending)",
+        f"{pending[0]} keeps reappearing ({len(pending)} changes pending)",
         "find out what recreates these objects: k3s must run without controllers during this step",
     )
 
@@ -92,18 +109,37 @@ def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
 
 @dataclass(frozen=True, kw_only=True)
 class RefusedWorkload:
-    """A workload that admission control keeps suspended, and the command that resumes it."""
+    """A workload that stays suspended, and the command that resumes it."""
 
     name: str
     reason: str
     command: str
 
 
-def resume_workloads(api: KubeApi) -> tuple[list[str], list[RefusedWorkload]]:
-    """Resume all suspended workloads, Jobs and CronJobs last. Return their names, and the refused ones. Idempotent."""
+def withhold_workloads(
+    api: KubeApi, locations: Mapping[str, DataLocation], given_up: Collection[str]
+) -> dict[ObjectIdentity, str]:
+    """Return ``workloads_without_data``, after suspending those that were started for a load."""
+    objects = _list_for_cleanup(api)
+    reasons = workloads_without_data(objects, locations, given_up)
+    for kind in stale_objects.WORKLOADS:
+        for workload in objects[kind]:
+            if object_identity(workload) in reasons and (patch := suspend_patch(workload)):
+                try:
+                    patch_if_exists(api, kind.object_path(*fields.namespaced_name(workload)), patch)
+                except KubeRefused as error:
+                    if error.status not in api_errors.DENIALS:
+                        raise
+    return reasons
+
+
+def resume_workloads(
+    api: KubeApi, withheld: Mapping[ObjectIdentity, str] | None = None
+) -> tuple[list[str], list[RefusedWorkload]]:
+    """Resume all but the ``withheld`` workloads, Jobs and CronJobs last. Return their names, and the others."""
     resumed: list[str] = []
     refused = poll(
-        lambda: _resume_once(api, resumed),
+        lambda: _resume_once(api, resumed, withheld or {}),
         # The backend of a webhook may be among the workloads that have just been resumed.
         until=lambda workloads: not any(_WEBHOOK_DOWN in workload.reason for workload in workloads),
         seconds=_WEBHOOK_SECONDS,
@@ -111,21 +147,29 @@ def resume_workloads(api: KubeApi) -> tuple[list[str], list[RefusedWorkload]]:
     return resumed, refused
 
 
-def _resume_once(api: KubeApi, resumed: list[str]) -> list[RefusedWorkload]:
+def _resume_once(api: KubeApi, resumed: list[str], withheld: Mapping[ObjectIdentity, str]) -> list[RefusedWorkload]:
     refused = []
     for kind in sorted(stale_objects.SUSPENDABLE_KINDS, key=lambda kind: kind.kind in {"CronJob", "Job"}):
         for workload in _list_objects(api, kind):
             is_owned = is_deployment_replica_set(workload)
             patch = unannotate_patch(workload) if is_owned else resume_patch(workload)
             namespace, name = fields.namespace(workload), fields.name(workload)
+            reason = withheld.get(object_identity(workload))
             try:
-                if patch and patch_if_exists(api, kind.object_path(namespace, name), patch) and not is_owned:
+                if (
+                    patch
+                    and reason is None
+                    and patch_if_exists(api, kind.object_path(namespace, name), patch)
+                    and not is_owned
+                ):
                     resumed.append(_describe(kind, workload))
             except KubeRefused as error:
                 if error.status not in api_errors.DENIALS and _WEBHOOK_DOWN not in error.server_message:
                     raise
+                reason = error.reason
+            if patch and reason is not None:
                 argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
-                command, reason = shlex.join([*argv, json.dumps(patch)]), error.reason
+                command = shlex.join([*argv, json.dumps(patch)])
                 refused.append(RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command))
     return refused
 

@@ -79,7 +79,7 @@ class InstallK3s(MachineStep):
         return f"install k3s {self.version or 'of the same version'} without starting it"
 
     @classmethod
-    def preflight(cls, context: RestoreContext) -> None:
+    def check(cls, context: RestoreContext) -> None:
         install_k3s.require_install_files(context.plan.target, context.target.k3s)
 
     def run(self, call: StepCall) -> None:
@@ -169,6 +169,8 @@ class RemoveStaleObjects(Step):
             if (volume.namespace, volume.claim) not in request.restored_claims:
                 users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
                 call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
+        for claim, reason in cleanup.refused.items():
+            call.partial(claim, reason=reason, retry="fix the claim's manifest, delete the claim, and create it again")
         for message in cleanup.warnings:
             call.warn(message)
         for cluster in context.plan.pending.clusters:
@@ -269,7 +271,11 @@ class ResumeWorkloads(Step):
         return f"resume applications and poolers, but not CronJobs; the rehearsal expires at {expires}"
 
     def run(self, call: StepCall) -> ResumedWorkloads:
-        resumed, refused = cluster_api.resume_workloads(admin_api(call))
+        api, context, withheld = admin_api(call), call.context, {}
+        if context.given_up:
+            locations = {step.source: place for step in context.plan.steps if (place := step.data_location(context))}
+            withheld = cluster_api.withhold_workloads(api, locations, context.given_up)
+        resumed, refused = cluster_api.resume_workloads(api, withheld)
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
         for files in call.context.plan.steps_of(WriteNodeFiles):

@@ -6,8 +6,11 @@ object is stale only if it predates the backup: a new node is never stale, even 
 
 from __future__ import annotations
 
+import base64
 import copy
+import hashlib
 import json
+import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -107,15 +110,18 @@ class CleanupPlan:
     operations: tuple[Operation, ...]
     lost: tuple[UncoveredVolume, ...]
     warnings: tuple[str, ...]
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """After the cleanup: the reason for each claim that could not be recreated."""
 
 
 def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan:
     """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
     lost = _lost_volumes(objects, request)
     operations = [
-        *_update_record(objects, request, lost),
+        *_update_record(objects, request),
         *_suspend_workloads(objects, request),
         *_delete_pods(objects[PODS], request),
+        *_record_claims(objects, request, lost),
         *_recreate_claims(objects, request, lost),
         *_delete_nodes(objects, request),
     ]
@@ -162,23 +168,37 @@ def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
     yield Operation("delete", _path(kind, obj), _describe(kind, obj), uid=obj["metadata"].get("uid", ""))
 
 
-def _update_record(
+def _update_record(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
+    if RESTORE_RECORD not in _own_records(objects, request):
+        record = build_restore_record(request.restore)
+        yield Operation("apply", RESTORE_RECORD_PATH, _describe(CONFIG_MAPS, record), record)
+
+
+def _record_claims(
     objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
 ) -> Iterator[Operation]:
-    """Record the restore id and the claims to recreate, so that a crash after their deletion loses nothing."""
-    recorded, pending = _recorded_claims(objects, request), _objects_to_recreate(objects, request, lost)
-    if recorded is not None and pending.keys() <= recorded.keys():
-        return
-    config_map = build_restore_record(request.restore, claims=json.dumps({**pending, **(recorded or {})}))
-    yield Operation("apply", RESTORE_RECORD_PATH, f"ConfigMap {_KUBE_SYSTEM}/{RESTORE_RECORD}", config_map)
+    """Record the claims to recreate, so that a crash after their deletion loses nothing.
+
+    Each gets a ConfigMap, which holds 1 MiB. If that is refused, the claim's later operations are skipped.
+    """
+    recorded = _own_records(objects, request)
+    for name, obj in _objects_to_recreate(objects, request, lost).items():
+        if name not in recorded:
+            packed = base64.b64encode(zlib.compress(json.dumps(obj).encode())).decode()
+            record = build_restore_record(request.restore, name, object=packed)
+            yield Operation("apply", _path(CONFIG_MAPS, record), f"{obj['kind']} {fields.qualified_name(obj)}", record)
 
 
-def build_restore_record(restore_id: str, **data: str) -> Object:
+def _record_name(obj: Object) -> str:
+    return f"{RESTORE_RECORD}-{hashlib.sha256(fields.qualified_name(obj).encode()).hexdigest()[:32]}"
+
+
+def build_restore_record(restore_id: str, name: str = RESTORE_RECORD, **data: str) -> Object:
     """Return the ConfigMap that records which restore created the cluster."""
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"namespace": _KUBE_SYSTEM, "name": RESTORE_RECORD},
+        "metadata": {"namespace": _KUBE_SYSTEM, "name": name},
         "data": {"restore": restore_id, **data},
     }
 
@@ -190,28 +210,24 @@ def _objects_to_recreate(
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
     names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if fields.namespaced_name(claim) in lost_claims}
     volumes = {
-        fields.name(volume): strip_generated_fields(moved)
+        _record_name(volume): strip_generated_fields(moved)
         for volume in objects[VOLUMES]
         if fields.name(volume) in names and (moved := move_static_volume(volume, request.successors)) != volume
     }
     return volumes | {
-        "/".join(fields.namespaced_name(claim)): strip_generated_fields(claim)
+        _record_name(claim): strip_generated_fields(claim)
         for claim in objects[CLAIMS]
         if fields.namespaced_name(claim) in lost_claims
     }
 
 
-def _recorded_claims(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, Object] | None:
-    """Return the claims that this restore has recorded, or None if it has no record yet."""
-    for config_map in objects[CONFIG_MAPS]:
-        data = config_map.get("data") or {}
-        if (
-            fields.namespaced_name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD)
-            and data.get("restore") == request.restore
-        ):
-            claims: dict[str, Object] = json.loads(data.get("claims", "{}"))
-            return claims
-    return None
+def _own_records(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, str]:
+    """Return the packed object, if any, in each ConfigMap of this restore."""
+    return {
+        fields.name(record): fields.text(record, "data", "object")
+        for record in objects[CONFIG_MAPS]
+        if fields.namespace(record) == _KUBE_SYSTEM and fields.text(record, "data", "restore") == request.restore
+    }
 
 
 def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
@@ -336,12 +352,16 @@ def _recreate_claims(
         if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
     existing = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
-    to_recreate = {**_objects_to_recreate(objects, request, lost), **(_recorded_claims(objects, request) or {})}
+    recorded = _own_records(objects, request).items()
+    to_recreate = {name: json.loads(zlib.decompress(base64.b64decode(packed))) for name, packed in recorded if packed}
+    to_recreate = _objects_to_recreate(objects, request, lost) | to_recreate
     existing |= {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
-    for obj in to_recreate.values():
+    for record, obj in sorted(to_recreate.items(), key=lambda item: item[1]["kind"] != VOLUMES.kind):
         kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
         if fields.namespaced_name(obj) not in existing:
             yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj)
+        else:
+            yield Operation("delete", CONFIG_MAPS.object_path(_KUBE_SYSTEM, record), f"ConfigMap {record}")
 
 
 def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:

@@ -115,7 +115,7 @@ class BackedUpObjects:
                 return obj
         raise PreflightFailed(
             f"the manifests have no Cluster {cluster}, so it cannot be recreated",
-            "choose a recovery point whose manifests include it, or exclude its databases",
+            "choose a recovery point whose manifests include it, or name each of its databases with --give-up",
         )
 
     def workloads_to_suspend(self, hosts: Sequence[str], claims: Collection[Ref]) -> frozenset[ObjectIdentity]:

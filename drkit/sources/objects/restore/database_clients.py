@@ -83,12 +83,31 @@ def find_database_clients(
     variable, an argument, or a referenced ConfigMap or Secret. A bare Service name counts only within the same
     namespace (Kubernetes, "DNS for Services and Pods").
     """
+    texts = _texts_by_name(config_maps, secrets)
+    return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
+
+
+def find_workloads_that_name(
+    databases: Iterable[str], workloads: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
+) -> set[ObjectIdentity]:
+    """Return the workloads whose settings have the name of one of the databases, other than in a host name."""
+    names, texts = "|".join(map(re.escape, databases)), _texts_by_name(config_maps, secrets)
+    pattern = re.compile(rf"(?<![\w.-])(?:{names})(?![\w.@:-])")
+    return {object_identity(obj) for obj in workloads if names and any(map(pattern.search, _settings(obj, texts)))}
+
+
+def _settings(workload: Object, texts: Mapping[tuple[str, str, str], str]) -> list[str]:
+    pod, namespace = pod_spec(workload), fields.namespace(workload)
+    return [*_inline_values(pod), *(texts.get((kind, namespace, name), "") for kind, name in _config_sources(pod))]
+
+
+def _texts_by_name(config_maps: Iterable[Object], secrets: Iterable[Object]) -> dict[tuple[str, str, str], str]:
     texts = {
         ("configMap", *fields.namespaced_name(config_map)): "\n".join(_config_map_texts(config_map))
         for config_map in config_maps
     }
     texts |= {("secret", *fields.namespaced_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
-    return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
+    return texts
 
 
 def _config_map_texts(config_map: Object) -> Iterator[str]:
@@ -111,8 +130,7 @@ def _uses_database(workload: Object, references: DatabaseReferences, texts: Mapp
     if any(kind == "secret" and (namespace, name) in references.secrets for kind, name in inputs):
         return True
     pattern = _host_pattern(references, namespace)
-    candidates = [*_inline_values(pod), *(texts.get((kind, namespace, name), "") for kind, name in inputs)]
-    return pattern is not None and any(pattern.search(text) for text in candidates)
+    return pattern is not None and any(pattern.search(text) for text in _settings(workload, texts))
 
 
 def _containers(pod: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -172,6 +172,7 @@ class VerifyObjects(Step):
     """
 
     action = "objects"
+    is_essential = False
     title = "compare all objects with the backup; check that nodes and operators are ready"
     category = StepCategory.VERIFICATION
 

@@ -17,8 +17,10 @@ from drkit.common.values import Ref
 from drkit.sources.objects.restore.database_clients import (
     find_database_clients,
     find_database_references,
+    find_workloads_that_name,
 )
 from drkit.sources.objects.restore.suspend_workloads import (
+    GITOPS_CONTROLLERS,
     ObjectIdentity,
     can_suspend,
     controller_identity,
@@ -26,9 +28,12 @@ from drkit.sources.objects.restore.suspend_workloads import (
     is_deferred_controller,
     is_deployment_replica_set,
     is_pooler,
+    list_containers,
+    matches_name,
     object_identity,
     pod_spec,
 )
+from drkit.steps.plan_contents import DataLocation
 
 
 @dataclass(frozen=True)
@@ -57,6 +62,57 @@ def workloads_to_suspend(
     references = find_database_references(by_kind["Cluster"], by_kind["Pooler"], by_kind["Secret"], hosts)
     clients = find_database_clients(workloads, references, by_kind["ConfigMap"], by_kind["Secret"])
     return select_workloads(workloads, clients | find_volume_users(workloads, claims))
+
+
+def workloads_without_data(
+    objects: Mapping[Resource, Sequence[Object]], locations: Mapping[str, DataLocation], given_up: Collection[str]
+) -> dict[ObjectIdentity, str]:
+    """Return the workloads that stay suspended at the end of a restore, each with the reason.
+
+    Args:
+        locations: those of all planned sources, by name.
+    """
+    by_kind = {resource.kind: items for resource, items in objects.items()}
+    candidates = (obj for items in objects.values() for obj in items if can_suspend(obj))
+    workloads = [
+        obj for obj in candidates if not (is_pooler(obj) or is_controlled_by_cnpg(obj) or is_finished_job(obj))
+    ]
+    workloads = [obj for obj in workloads if not is_deployment_replica_set(obj)]
+    restored = [location for source, location in locations.items() if source not in given_up]
+    reasons: dict[ObjectIdentity, str] = {}
+    for source in sorted(locations.keys() & given_up):
+        reasons |= dict.fromkeys(_find_users(workloads, by_kind, locations[source], restored), f"it uses {source}")
+    for obj in workloads if reasons else ():
+        if any(matches_name(container.get("image"), GITOPS_CONTROLLERS) for container in list_containers(obj)):
+            reasons[object_identity(obj)] = "it would start the workloads whose data is missing"
+    return reasons
+
+
+def _find_users(
+    workloads: Sequence[Object],
+    by_kind: Mapping[str, Sequence[Object]],
+    lost: DataLocation,
+    restored: Sequence[DataLocation],
+) -> set[ObjectIdentity]:
+    """Leave out a client of a shared server if it names a restored database, and not the lost one."""
+    clusters = [obj for obj in by_kind["Cluster"] if fields.namespaced_name(obj) == lost.cluster]
+    if lost.cluster and not clusters:  # it was refused
+        clusters = [{"metadata": lost.cluster._asdict()}]
+    poolers = [
+        obj
+        for obj in by_kind["Pooler"]
+        if Ref(fields.namespace(obj), fields.text(obj, "spec", "cluster", "name")) == lost.cluster
+    ]
+    settings = by_kind["ConfigMap"], by_kind["Secret"]
+    clients = find_database_clients(
+        workloads, find_database_references(clusters, poolers, by_kind["Secret"], lost.hosts), *settings
+    )
+    if lost.database:
+        others = [other.database for other in restored if (other.cluster, other.hosts) == (lost.cluster, lost.hosts)]
+        clients -= find_workloads_that_name(others, workloads, *settings) - find_workloads_that_name(
+            [lost.database], workloads, *settings
+        )
+    return clients | find_volume_users(workloads, lost.claims)
 
 
 def select_workloads(objects: Iterable[Object], needs_data: Collection[ObjectIdentity]) -> WorkloadSelection:

@@ -1,4 +1,4 @@
-"""The step that recreates a CloudNativePG cluster, or goes on without one that the API server refuses."""
+"""The step that recreates a CloudNativePG cluster."""
 
 from __future__ import annotations
 
@@ -8,21 +8,22 @@ from typing import Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api_errors import DENIALS
-from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
+from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import POOLERS, SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
 from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, ObjectEntry
 from drkit.sources.objects.restore.object_steps import by_selector, try_apply
-from drkit.sources.objects.restore.refused_objects import CONTINUE_HINT, may_omit_data, refusal_lookup
+from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
 from drkit.steps.request import RestoreMode
-from drkit.steps.step import RestoreContext, Step, StepCall
+from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.target.admin_api import admin_api
 
+_CREATE_HINT: Final = "create the Cluster empty (for its manifest: drkit extract --only manifests --into DIR)"
 _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextensions.k8s.io/clusters.postgresql.cnpg.io"
 
 
@@ -31,7 +32,6 @@ class RecreateCluster(Step):
 
     action = "postgres"
     title = "recreate the CloudNativePG cluster and wait for its primary"
-    blocks_only_dependents = True
 
     cluster: Ref
 
@@ -39,24 +39,35 @@ class RecreateCluster(Step):
     def subject(self) -> str:
         return str(self.cluster)
 
+    @property
+    def can_be_given_up(self) -> bool:
+        return True
+
+    def sources_at_stake(self, plan: RestorePlan) -> tuple[str, ...]:
+        return tuple(load.source for load in planned_loads(plan, self.cluster))
+
     @classmethod
-    def preflight(cls, context: RestoreContext) -> None:
+    def check(cls, context: RestoreContext) -> None:
         if MANIFESTS_SOURCE not in context.sources:
             return
         problems = []
-        for cluster in context.plan.pending.clusters:
+        for step in context.plan.steps_of(cls):
+            if step.is_only_for(context.request.give_up, context.plan):
+                continue
+            cluster = step.cluster
             manifest = context.shared(BackedUpObjects).find_cnpg_cluster(cluster)
             databases = planned_databases(context, cluster)
             problems += [f"{cluster}: {problem}" for problem in find_incompatibilities(manifest, databases)]
         if problems:
             raise PreflightFailed(
-                "\n".join(problems), "change the Cluster before the next backup, or exclude its databases with --only"
+                "\n".join(problems),
+                "change the Cluster before the next backup, or name each of its databases with --give-up",
             )
 
     def run(self, call: StepCall) -> CreatedCluster:
         if call.context.plan.mode is RestoreMode.ETCD:
-            return self._create_or_omit(call, None)  # the replacement was recorded when the old Cluster was removed
-        created = self._create_or_omit(call, self._build_replacement(call))
+            return self._create(call, None)  # the replacement was recorded when the old Cluster was removed
+        created = self._create(call, self._build_replacement(call))
         return created.replace(refused=by_selector(self._create_poolers(call)))
 
     def _build_replacement(self, call: StepCall) -> ReplacementCluster:
@@ -68,29 +79,22 @@ class RecreateCluster(Step):
             call.warn(f"{self.cluster}: {warning}")
         return replacement
 
-    def _create_or_omit(self, call: StepCall, replacement: ReplacementCluster | None) -> CreatedCluster:
+    def _create(self, call: StepCall, replacement: ReplacementCluster | None) -> CreatedCluster:
         api, refusal = admin_api(call), refusal_lookup(call.context)
         reason = refusal(_CLUSTER_DEFINITION) or refusal(f"manifests/-/namespaces/{self.cluster.namespace}")
-        if reason and not call.is_retry and may_omit_data(call, refused=True):
-            return self._omit(call, f"its CRD or namespace was refused: {reason}")
+        if reason and not call.is_retry:
+            raise PrerequisiteRefused(
+                f"Cluster {self.cluster}: its CRD or namespace was refused: {reason}", _CREATE_HINT
+            )
         try:
             cloned = create_or_clone(api, call, self.cluster, replacement)
-        except (KubeRefused, RestoreFailed) as error:
-            if error.transient:
-                raise
-            reason = error.reason if isinstance(error, KubeRefused) else error.message
-            if not may_omit_data(call, refused=isinstance(error, KubeRefused) and error.status in DENIALS):
-                raise RestoreFailed(reason, f"{error.hint}\n{CONTINUE_HINT}".strip()) from error
-            return self._omit(call, reason)
+        except KubeRefused as error:
+            if error.status in DENIALS:
+                raise PrerequisiteRefused(
+                    f"Cluster {self.cluster} was refused: {error.reason}", _CREATE_HINT
+                ) from error
+            raise
         return CreatedCluster(cluster=self.cluster, cloned=cloned)
-
-    def _omit(self, call: StepCall, reason: str) -> CreatedCluster:
-        retry = "stop its clients and create it empty; to get its manifest: drkit extract --only manifests --into DIR"
-        call.partial(f"Cluster {self.cluster}", reason=reason, retry=retry)
-        for load in planned_loads(call.context.plan, self.cluster):
-            retry = call.context.retry_command(load.source)
-            call.partial(load.source, reason=f"Cluster {self.cluster} was not restored", retry=retry)
-        return CreatedCluster(cluster=self.cluster, skipped=True)
 
     def _create_poolers(self, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Create the Cluster's Poolers, suspended, and return those that were refused."""

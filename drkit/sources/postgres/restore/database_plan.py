@@ -213,11 +213,12 @@ def _add_external_roles(draft: PlanDraft, sources: Sequence[SourceEntry]) -> lis
             roles = [entry for entry in roles if entry.name in draft.selected or _is_server_of(entry, draft.selected)]
     else:
         points = {draft.points[source.name] for source in sources}
+        names = [source.name for source in sources]
         in_cluster = {f"globals/{_cnpg_cluster(source)}" for source in draft.of_kind("database")}
         roles = [
             entry
             for entry in draft.of_kind("globals")
-            if entry.name not in in_cluster and draft.points[entry.name] in points
+            if entry.name not in in_cluster and (draft.points[entry.name] in points or _is_server_of(entry, names))
         ]
     all_roles = any(entry.name in draft.selected for entry in roles)
     added: list[str] = []

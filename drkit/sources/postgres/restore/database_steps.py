@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
@@ -13,7 +14,9 @@ from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
+from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.load.load_dump import RefusedObject
@@ -22,15 +25,16 @@ from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, check_database
 from drkit.sources.postgres.stored_dump import read_globals
+from drkit.steps.plan_contents import DataLocation
 from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 class CreatedCluster(AppliedObjects):
-    """The result of the step that recreates a CloudNativePG cluster. It is ``skipped`` if the Cluster was refused."""
+    """The result of the step that recreates a CloudNativePG cluster."""
 
     unmasked = ("cluster",)
 
@@ -45,10 +49,14 @@ class _ServerStep(Step):
     cluster: Ref | None = None
     """The CloudNativePG cluster; None for a server that is reached through a connection string."""
 
+    def is_skipped(self, context: RestoreContext) -> bool:
+        is_clone = any(
+            created.cloned for created in context.results_of(CreatedCluster) if created.cluster == self.cluster
+        )
+        has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
+        return (is_clone and not self.runs_on_clone) or has_no_server or super().is_skipped(context)
+
     def run(self, call: StepCall) -> StepResult | None:
-        for created in call.context.results_of(CreatedCluster):
-            if created.cluster == self.cluster and (created.skipped or (created.cloned and not self.runs_on_clone)):
-                return StepResult(skipped=True)
         return self.run_on_server(call)
 
     @abstractmethod
@@ -65,6 +73,7 @@ class CreateRoles(_ServerStep):
     """Creates all roles of its source, or only those that the databases need."""
 
     action = "roles"
+    is_essential = False
     title = "create missing roles"
 
     all_roles: bool = True
@@ -93,7 +102,11 @@ class CreateRoles(_ServerStep):
     def _servers(self, call: StepCall) -> Collection[RestoreDestination]:
         if self.cluster:
             return [self.destination(call, "postgres")]
-        databases = call.context.shared(_external_databases).values()
+        context = call.context
+        omitted = {
+            load.database for load in planned_loads(context.plan, None) if load.source in context.request.give_up
+        }
+        databases = (database for name, database in context.shared(_external_databases).items() if name not in omitted)
         return {database.dsn.server_address: database for database in databases}.values()
 
 
@@ -142,15 +155,34 @@ class LoadDatabase(DatabaseStep):
     title = "load the dump into the staging database, or into the empty one"
     loads_source = True
 
+    def data_location(self, context: RestoreContext) -> DataLocation:
+        if self.cluster:
+            return DataLocation(cluster=self.cluster, database=self.database)
+        external = context.shared(_external_databases)[self.database]
+        return DataLocation(hosts=_remote_hosts([external]), database=external.database)
+
+    @classmethod
+    def check(cls, context: RestoreContext) -> None:
+        for load in planned_loads(context.plan, None):
+            details = DumpDetails.of(context.sources[load.source])
+            if details.versions.postgresql and load.source not in context.request.give_up:
+                programs.find_client("pg_restore", client_major(details), tuple(context.config.postgresql.bin_dirs))
+
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check all external databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
         loads, destinations = planned_loads(context.plan, None), context.shared(_external_databases)
+        # One server that stays down must not block the others: its steps fail again, and are given up.
+        tried = {
+            step.source for step in context.plan.steps if step.id in context.started and step.id not in context.results
+        }
+        expendable = {*context.request.give_up, *context.given_up, *(tried if context.request.accept_failures else ())}
         if missing := sorted({load.database for load in loads} - destinations.keys()):
             raise PreflightFailed(
                 f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
                 f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
             )
+        loads = [load for load in loads if load.source not in expendable]
         for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
             if load.id not in context.results:
                 source = context.sources[load.source]
@@ -165,6 +197,8 @@ class LoadDatabase(DatabaseStep):
                     accept_data_loss=context.request.accept_data_loss,
                 )
             except (TargetNotEmpty, PreflightFailed) as error:
+                if len(loads) > 1 or context.plan.mode.is_rebuild:
+                    error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
                 problems.append(error)
         if problems:
             first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
@@ -188,6 +222,7 @@ class AnalyzeDatabase(DatabaseStep):
     """Has a limit of its own, so that it runs while rows are counted."""
 
     action = "analyze"
+    is_essential = False
     title = "collect planner statistics"
     limit = ConcurrencyLimit("statistics", PARALLEL_LOADS)
     runs_on_clone = True
@@ -236,6 +271,7 @@ class RestoreProperties(DatabaseStep):
     """Missing privileges cause only a warning."""
 
     action = "settings"
+    is_essential = False
     title = "restore the database's owner, privileges, settings and comment"
 
     def run_on_server(self, call: StepCall) -> None:
@@ -257,9 +293,12 @@ def planned_databases(context: RestoreContext, cluster: Ref | None) -> dict[str,
 
 def pending_hosts(context: RestoreContext) -> tuple[str, ...]:
     """Return the external database hosts and the Services (``NAMESPACE/NAME``) whose clients must wait for data."""
-    hosts = {database.dsn.parameters.get("host", "") for database in context.shared(_external_databases).values()}
-    remote = sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/"))
-    return (*remote, *map(str, context.plan.pending.services))
+    return (*_remote_hosts(context.shared(_external_databases).values()), *map(str, context.plan.pending.services))
+
+
+def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
+    hosts = {database.dsn.parameters.get("host", "") for database in databases}
+    return tuple(sorted(host for host in hosts - _LOOPBACK_HOSTS if host and not host.startswith("/")))
 
 
 def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:

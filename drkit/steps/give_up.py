@@ -1,0 +1,100 @@
+"""When a restore goes on without a source. The rules are the same for every kind.
+
+A step that fails, or makes no progress, blocks only the steps that need it. The restore gives it up:
+
+- without trying, if the user names its source with ``--give-up``;
+- after one more try, with ``--resume --accept-data-loss``;
+- without asking, if the target has refused what the data belongs to, because every attempt would fail alike.
+
+The source's remaining steps are then skipped, its workloads stay suspended, and the restore exits with 3.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+
+from drkit.common import process
+from drkit.common.errors import (
+    ClusterBusy,
+    DrkitError,
+    PrerequisiteRefused,
+    RestoreFailed,
+    SourceFailed,
+    VaultLocked,
+    VaultUnreachable,
+)
+from drkit.common.watchdog import Watchdog
+from drkit.steps.source import run_isolated
+from drkit.steps.step import StepCall
+from drkit.steps.step_results import GivenUp, StepResult
+
+_LAST_TRY_SECONDS = 30.0
+"""Replaces ``stall_timeout`` for a step that has hung before, once the user has accepted its loss."""
+_SHARED_FAILURES = (VaultUnreachable, VaultLocked, ClusterBusy)
+"""These say nothing about the source, and would cost all others too."""
+
+
+def run_with_deadline(call: StepCall) -> StepResult:
+    """Run a step once. One that can be given up has a deadline for making progress."""
+    step, context = call.step, call.context
+    if not step.can_be_given_up:
+        return step.run(call) or StepResult()
+    sources = context.sources.keys() & {step.source, *step.sources_at_stake(context.plan)}
+    seconds = context.config.stall_seconds(sum(context.sources[name].size for name in sources))
+    if context.request.accept_failures and step.id in context.stopped:
+        seconds *= min(1.0, _LAST_TRY_SECONDS / context.config.stall_timeout)
+    return run_isolated(Watchdog(seconds), lambda: step.run(call)) or StepResult()
+
+
+def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
+    """Return the result of ``run``, or of going on without the step. An error says how to do that."""
+    step, context, was_tried = call.step, call.context, call.is_retry
+    if step.is_skipped(context):
+        return StepResult(skipped=True)
+    if step.is_only_for(context.request.give_up, context.plan):
+        return _give_up(call, "given up with --give-up")
+    try:
+        return run()
+    except DrkitError as error:
+        if not step.can_be_given_up or process.is_stopping():
+            raise
+        if _is_accepted(call, error, was_tried=was_tried):
+            return _give_up(call, error.message, error.hint if isinstance(error, PrerequisiteRefused) else "")
+        error.hint = "\n".join(filter(None, (error.hint, _hint(call, error))))
+        if isinstance(error, SourceFailed) and not error.transient:  # exit code 3 is for a restore that has ended
+            raise RestoreFailed(error.message, error.hint) from error
+        raise
+
+
+def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
+    request = call.context.request
+    # With --switch-off, the old cluster still has the data, and would be powered off next.
+    if isinstance(error, PrerequisiteRefused) and not (request.strict or request.powers_off_after_loading):
+        return True
+    return request.accept_failures and was_tried and not isinstance(error, _SHARED_FAILURES)
+
+
+def _hint(call: StepCall, error: DrkitError) -> str:
+    command = f"drkit restore --to {call.context.plan.target} --resume"
+    if not isinstance(error, _SHARED_FAILURES):
+        return f"to try once more, and go on without what fails again: {command} --accept-data-loss"
+    if call.step.source and error.unreadable:
+        return f"if the vault is lost, go on without this source: {command} --give-up {shlex.quote(call.step.source)}"
+    return ""
+
+
+def _give_up(call: StepCall, reason: str, preparation: str = "") -> GivenUp:
+    step, context = call.step, call.context
+    sources = step.sources_at_stake(context.plan)
+    call.unrestored.clear()
+    for source in sources:
+        command = context.retry_command(source)
+        call.partial(
+            source,
+            reason=reason,
+            retry=f"{preparation}, then: {command}" if preparation else command + step.retry_options,
+        )
+    if not sources:
+        call.partial(step.id, reason=reason, retry=preparation or f"do it by hand: {step.describe()}")
+    return GivenUp(sources=sources)

@@ -1,0 +1,202 @@
+"""The promises that hold for every kind of source. A new kind needs an example in ``tests/support/every_kind.py``."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, Self
+
+import pytest
+
+from drkit.backup.descriptor_budget import MAX_DETAILS_BYTES
+from drkit.backup.inspect_points import show_point
+from drkit.cli.restore_options import parse_taken
+from drkit.common import process
+from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed
+from drkit.common.progress import PlainReporter
+from drkit.common.watchdog import current_watchdog, is_watched
+from drkit.restore.restore_report import PlanPreview
+from drkit.restore.run import preview_restore, restore, resume
+from drkit.service.read_status import read_status
+from drkit.sources.kinds import KINDS
+from drkit.steps.request import RestoreRequest
+from drkit.steps.source import Source
+from drkit.vault.points.descriptor import SourceEntry
+from drkit_lab.postgres import LabPostgres
+from tests.support.every_kind import KIND_NAMES, NEIGHBOR, EveryKind, every_kind
+from tests.support.stages import not_applicable
+
+FAULTS = {
+    "open": "no progress",
+    "stream": "no progress",
+    "finish": "no progress",
+    "close": "",
+    "crash": "ZeroDivisionError",
+    "message": "\\ud800",
+    "huge": "its metadata takes",
+    "text": "its metadata is malformed",
+    "type": "its metadata is malformed",
+}
+"""Each fault, and a part of the error that it causes."""
+
+
+def shorten_deadline() -> None:
+    """Spare the test the wait. Healthy work keeps the default, which no busy machine exceeds."""
+    assert is_watched()
+    current_watchdog().seconds = 0.1
+
+
+def hang(*_: object) -> None:
+    shorten_deadline()
+    process.run(["sleep", "600"], deadline=600)
+
+
+class FaultySource:
+    """A real source with one of ``FAULTS``."""
+
+    def __init__(self, source: Source, fault: str) -> None:
+        self._source, self._fault = source, fault
+        self.name, self.kind, self.vaults, self.file_name = (
+            f"{source.kind}/{fault}",
+            source.kind,
+            source.vaults,
+            source.file_name,
+        )
+
+    def _hang_in(self, phase: str) -> None:
+        if self._fault == phase:
+            hang()
+
+    @contextmanager
+    def open(self) -> Iterator[Self]:
+        self._hang_in("open")
+        if self._fault in {"crash", "message"}:
+            raise ZeroDivisionError if self._fault == "crash" else ConfigurationError("\ud800" * 10**6)
+        self._silent, writer = os.pipe()
+        with os.fdopen(self._silent), os.fdopen(writer), self._source.open() as self._stream:
+            yield self
+        self._hang_in("close")
+
+    def fileno(self) -> int:
+        if self._fault != "stream":
+            return self._stream.fileno()
+        shorten_deadline()
+        return self._silent
+
+    def finish(self) -> None:
+        self._stream.finish()
+        self._hang_in("finish")
+
+    def details(self) -> dict[str, Any]:
+        hostile = {"huge": ["\1" * (MAX_DETAILS_BYTES // 6)], "text": ["\ud800"], "type": 7}
+        return {**self._stream.details(), "warnings": hostile.get(self._fault, [])}
+
+
+def preview(world: EveryKind, **options: Any) -> PlanPreview:
+    return preview_restore(world.site, RestoreRequest(target="new", **options), PlainReporter())
+
+
+def require_refusal(world: EveryKind) -> LossNotAccepted:
+    """Return the refusal on which ``status``, ``--plan`` and the restore agree."""
+    (planned,) = preview(world).refusals
+    with pytest.raises(LossNotAccepted) as refused:
+        restore(world.site, RestoreRequest(target="new"), pytest.fail, PlainReporter())
+    assert (planned.message, planned.hint) == (refused.value.message, refused.value.hint)
+    status, _ = read_status(world.site, PlainReporter())
+    reasons = "; ".join(planned.message.splitlines())
+    assert f"a restore to new would be refused: {reasons}" in [finding.message for finding in status.findings]
+    assert not preview(world, accept_data_loss=True).refusals
+    return refused.value
+
+
+@pytest.mark.parametrize("kind", KIND_NAMES)
+class SourceKindSuite:
+    @pytest.fixture
+    def world(
+        self, tmp_path: Path, postgres: LabPostgres, database: Callable[..., str], absent_database: Callable[..., str]
+    ) -> Iterator[EveryKind]:
+        with every_kind(tmp_path, postgres, database(), absent_database()) as created:
+            yield created
+
+    @pytest.fixture
+    def name(self, world: EveryKind, kind: str) -> str:
+        assert kind in world.examples, f"the kind {kind} has no example"
+        return world.examples[kind].source
+
+    # Promise 1: one source cannot hurt another.
+
+    def test_faulty_source_costs_only_itself(self, world: EveryKind, name: str, kind: str) -> None:
+        healthy = world.sources(name, NEIGHBOR)
+        world.back_up([*(FaultySource(healthy[0], fault) for fault in FAULTS), *healthy])
+        entries = {entry.name: entry for entry in show_point(world.site, "latest").sources}
+        assert {name for name, entry in entries.items() if entry.ok} == {name, NEIGHBOR, f"{kind}/close"}
+        for fault, error in FAULTS.items():
+            assert error in entries[f"{kind}/{fault}"].error
+
+    def test_faulty_discovery_costs_only_its_kind(
+        self, world: EveryKind, name: str, kind: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        (source,) = world.sources(name)
+        own = {found.name for found in KINDS[kind].discover(world.discovery)}
+        others = {found.name for found in world.sources()} - own
+        for discover, failed in (
+            (hang, kind),
+            (int, kind),
+            (lambda _: [FaultySource(source, "\ud800")], f"{kind}/\\ud800"),
+        ):
+            monkeypatch.setattr(KINDS[kind], "discover", discover)
+            assert {found.name for found in world.sources()} == {*others, failed}
+
+    def test_load_that_hangs_can_be_given_up(
+        self, world: EveryKind, name: str, kind: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        if KINDS[kind].restorer.needs_rebuild or KINDS[kind].restorer.rebuilds:
+            not_applicable("there is no cluster without it")
+        (entry,) = (
+            entry for entry in world.back_up(world.sources(name, NEIGHBOR)).descriptor.sources if entry.name == name
+        )
+        read = world.vaults[entry.vault].open
+        monkeypatch.setattr(
+            world.vaults[entry.vault],
+            "open",
+            lambda archive, path="": (hang if path == entry.path else read)(archive, path),
+        )
+        world.neighbor.unlink()
+        request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare")
+        with pytest.raises(RestoreFailed, match="no progress") as stopped:
+            restore(world.site, request.replace(only=(name, NEIGHBOR)), print, PlainReporter())
+        assert world.neighbor.read_text() == "content\n"
+        assert "--resume --accept-data-loss" in stopped.value.hint
+        report = resume(world.site, request.replace(accept_data_loss=True), print, PlainReporter())
+        assert report.finished
+        assert [name in item.what for item in report.partial] == [True]
+
+    # Promise 2: verified means restored.
+
+    # Promises 4 and 5: no less than possible without asking, and all commands agree on that.
+
+    def test_shrunken_backup_is_not_restored_without_asking(self, world: EveryKind, name: str, kind: str) -> None:
+        empty = world.examples[kind].empty
+        if empty is None:
+            assert not KINDS[kind].measure(SourceEntry(name=name, kind=kind, vault="", status="ok"))
+            not_applicable("the kind has no content to count")
+        good = world.back_up().descriptor.id
+        empty()
+        newest = world.back_up().descriptor.id
+        refusal = require_refusal(world)
+        assert f"{name} shrank" in refusal.message
+        followed = preview(world, take=parse_taken(shlex.split(refusal.hint.splitlines()[0])[-1:]))
+        assert (followed.refusals, followed.point_of(name), followed.point_of(NEIGHBOR)) == ((), good, newest)
+
+    def test_older_backup_is_not_restored_without_asking(self, world: EveryKind, name: str) -> None:
+        world.back_up()
+        assert not preview(world).refusals
+        with pytest.raises(PreflightFailed, match="is in the future"):
+            preview(world, only=(name,), at=datetime.now(UTC) + timedelta(hours=1))
+        newer = world.back_up(world.sources(name)).descriptor
+        world.vaults[newer.sources[0].vault].delete([newer.sources[0].archive])
+        assert f"({newer.id}) is missing" in require_refusal(world).message
