@@ -24,7 +24,7 @@ from drkit.common.errors import ConfigurationError, KubeUnreachable
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
 from drkit.drill.faults.fault import FaultAssessment
-from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, Watchdog
+from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertWatchdog
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import ProviderPlugin, find_plugin, is_disposable
@@ -55,7 +55,7 @@ class DrillCluster:
     nodes: Mapping[str, Node]
     servers: tuple[str, ...]
     power: PowerControl | None
-    watchdog: Watchdog | None
+    watchdog: RevertWatchdog | None
     disposable: bool
     plugin: ProviderPlugin | None = None
 
@@ -175,7 +175,7 @@ def _connect_provider(config: Config, reporter: Reporter) -> PowerControl | None
     return create_power_control(PowerControlSpec("hetzner", {"token": token, "endpoint": cloud_endpoint()}), reporter)
 
 
-def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | None:
+def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> RevertWatchdog | None:
     host = config.drills.watchdog
     if host is None:
         return None

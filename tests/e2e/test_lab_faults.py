@@ -10,9 +10,9 @@ import pytest
 from docker import DockerClient
 
 from drkit.drill import inject_faults
-from drkit.drill.faults import watchdog
+from drkit.drill.faults import revert_watchdog
 from drkit.drill.faults.fault import FaultContext
-from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
+from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import ProviderRevert
 from drkit_lab import containers, running_lab
@@ -78,7 +78,7 @@ class LabFaultSuite(FaultSuite):
     @pytest.fixture
     def list_leftovers(self) -> Callable[[], str]:
         """Return a function that lists leftover revert notes."""
-        return lambda: " ".join(path.name for path in watchdog.note_file("").path.parent.glob("*"))
+        return lambda: " ".join(path.name for path in revert_watchdog.note_file("").path.parent.glob("*"))
 
     @pytest.fixture
     def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ class TestDetach(LabFaultSuite):
 
 def test_lab_requires_a_local_watchdog(context: FaultContext, power: LabPower) -> None:
     """No other host can reach the local Docker engine."""
-    note = watchdog.RevertNote(
+    note = revert_watchdog.RevertNote(
         name="a-note",
         cluster=context.cluster,
         fault="power-off",

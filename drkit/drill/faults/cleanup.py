@@ -18,7 +18,7 @@ from drkit.drill.faults.api_faults import ANNOTATION, UNCORDON_PATCH
 from drkit.drill.faults.fill_disk import FILLER_SUFFIX
 from drkit.drill.faults.network_partitions import TABLE_PREFIX
 from drkit.drill.faults.process_faults import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
-from drkit.drill.faults.watchdog import RevertNote, Watchdog, finish_revert, list_notes
+from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert, list_notes
 from drkit.providers.power_control import PowerControl, apply_revert
 
 _CLEANUP_TIMEOUT = 240.0
@@ -74,7 +74,7 @@ def revert_leftovers(
     nodes: Iterable[Node],
     power: PowerControl | None = None,
     kube: KubeApi | None = None,
-    watchdog: Watchdog | None = None,
+    watchdog: RevertWatchdog | None = None,
 ) -> CleanupResult:
     """Revert the faults that earlier drills left in a cluster, continuing past failures.
 
@@ -102,7 +102,7 @@ def revert_leftovers(
 
 
 def _revert_note(
-    note: RevertNote, power: PowerControl | None, watchdog: Watchdog | None, result: CleanupResult
+    note: RevertNote, power: PowerControl | None, watchdog: RevertWatchdog | None, result: CleanupResult
 ) -> None:
     if note.reverted:
         # Already reverted. An unreachable watchdog is no reason to refuse a drill.
@@ -122,7 +122,7 @@ def _revert_note(
         result.reverted.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
 
 
-def _watchdog_reverted(watchdog: Watchdog, note: RevertNote) -> bool:
+def _watchdog_reverted(watchdog: RevertWatchdog, note: RevertNote) -> bool:
     """Treat an unreachable watchdog as not having reverted the fault."""
     try:
         return watchdog.has_reverted(note)

@@ -12,9 +12,9 @@ from typing import ClassVar, Protocol
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.nodes.node import Node
 from drkit.common.errors import FaultFailed, PreflightFailed
-from drkit.drill.faults import revert_timer, watchdog
+from drkit.drill.faults import revert_timer, revert_watchdog
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.faults.watchdog import RevertNote, Watchdog, finish_revert
+from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import PowerControl, ProviderRevert, apply_revert
@@ -96,7 +96,7 @@ class FaultContext:
     servers: tuple[str, ...] = ()
     kube: KubeApi | None = field(default=None, repr=False)
     power: PowerControl | None = field(default=None, repr=False)
-    watchdog: Watchdog | None = field(default=None, repr=False)
+    watchdog: RevertWatchdog | None = field(default=None, repr=False)
     _: KW_ONLY
     allow_unwatched: bool = False
     k3s_binary: Path | None = None
@@ -234,18 +234,18 @@ class ProviderFault(ABC):
         if self.context.watchdog is not None:
             if obstacle := self.context.watchdog.find_obstacle(note, self.power):
                 raise PreflightFailed(obstacle)
-            watchdog.note_file(note.name).write(note)
+            revert_watchdog.note_file(note.name).write(note)
             return self.context.watchdog.arm(note, self.power, seconds)
         if not self.context.allow_unwatched:
             raise PreflightFailed(
                 f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
                 "set drills.watchdog in drkit.yaml, or pass --force no-watchdog",
             )
-        watchdog.note_file(note.name).write(note)
+        revert_watchdog.note_file(note.name).write(note)
         return "nowhere: only this or the next drkit run can revert it"
 
     def inject(self) -> str:
-        note = watchdog.note_file(self.name).read()
+        note = revert_watchdog.note_file(self.name).read()
         if note is None or not self._is_armed(note):
             raise FaultFailed(
                 f"{self.kind} of {self.target}: the revert is not armed, nothing was done", "arm the fault first"
@@ -258,7 +258,7 @@ class ProviderFault(ABC):
         return message
 
     def revert(self) -> str:
-        note = watchdog.note_file(self.name).read()
+        note = revert_watchdog.note_file(self.name).read()
         if note is None or note.reverted:
             return NOTHING_TO_REVERT
         message = apply_revert(self.power, note.original)
@@ -268,7 +268,7 @@ class ProviderFault(ABC):
     def _note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""
         host = self.context.watchdog.host(self.target) if self.context.watchdog is not None else ""
-        return watchdog.note_file(self.name).read() or RevertNote(
+        return revert_watchdog.note_file(self.name).read() or RevertNote(
             name=self.name, cluster=self.context.cluster, fault=self.kind, original=self.plan_revert(), watchdog=host
         )
 

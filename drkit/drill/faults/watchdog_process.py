@@ -15,8 +15,8 @@ from drkit.common import redaction
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.common.waiting import poll
-from drkit.drill.faults import watchdog
-from drkit.drill.faults.watchdog import RevertNote, WatchdogJob
+from drkit.drill.faults import revert_watchdog
+from drkit.drill.faults.revert_watchdog import RevertNote, WatchdogJob
 from drkit.providers.factory import create_power_control
 from drkit.providers.power_control import PowerControlSpec, apply_revert
 
@@ -32,10 +32,10 @@ def main() -> int:
     job = WatchdogJob.model_validate_json(sys.stdin.read())
     for value in job.access.arguments.values():
         redaction.register_secret(value)
-    note = watchdog.note_file(job.note).read()
+    note = revert_watchdog.note_file(job.note).read()
     if note is None:
         return 1
-    path = watchdog.note_file(note.name).path
+    path = revert_watchdog.note_file(note.name).path
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         sys.stdout.write(f"{os.getpid()}\n")
@@ -60,7 +60,7 @@ def _detach_stdio() -> None:
 def _note_is_current(fd: int, note: RevertNote) -> bool:
     """Return whether the open note has been neither removed nor replaced."""
     try:
-        on_disk = watchdog.note_file(note.name).path.stat()
+        on_disk = revert_watchdog.note_file(note.name).path.stat()
     except FileNotFoundError:
         return False
     opened = os.fstat(fd)
@@ -72,7 +72,7 @@ def _try_revert(note: RevertNote, access: PowerControlSpec) -> bool:
         apply_revert(create_power_control(access, PlainReporter()), note.original)
     except DrkitError:
         return False
-    watchdog.note_file(note.name).remove()
+    revert_watchdog.note_file(note.name).remove()
     return True
 
 

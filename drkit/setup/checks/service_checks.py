@@ -14,7 +14,7 @@ from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.watchdog import watchdog_obstacle
+from drkit.drill.faults.revert_watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import is_disposable

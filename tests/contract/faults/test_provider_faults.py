@@ -21,7 +21,7 @@ from drkit.drill import inject_faults
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
-from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_file
+from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_file
 from drkit.drill.preconditions import find_mismatched_servers
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
@@ -149,7 +149,7 @@ class ProviderFaultSuite(FaultSuite):
             "import sys, time\n"
             "from drkit.drill import inject_faults as factory\n"
             "from drkit.drill.faults.fault import FaultContext\n"
-            "from drkit.drill.faults.watchdog import LocalWatchdog\n"
+            "from drkit.drill.faults.revert_watchdog import LocalWatchdog\n"
             "from drkit.drill.resolved_scenario import Injection\n"
             "from drkit.common.progress import PlainReporter\n"
             "from drkit.providers.hetzner.hetzner_power import HetznerPower\n"

@@ -16,7 +16,7 @@ from drkit.common.config.sections import SshConfig
 from drkit.common.errors import PreflightFailed
 from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
-from drkit.drill.faults.watchdog import HostWatchdog
+from drkit.drill.faults.revert_watchdog import HostWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api

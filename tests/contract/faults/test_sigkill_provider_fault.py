@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.drill.faults import watchdog
+from drkit.drill.faults import revert_watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
@@ -33,7 +33,7 @@ _DRILL = """
 import os, signal, sys, threading
 from drkit.drill import inject_faults as factory
 from drkit.drill.faults.fault import FaultContext
-from drkit.drill.faults.watchdog import LocalWatchdog
+from drkit.drill.faults.revert_watchdog import LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.common.progress import PlainReporter
 from drkit.providers.hetzner.hetzner_power import HetznerPower
@@ -82,7 +82,7 @@ def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> str:
 
 def is_watched() -> bool:
     """Return whether a watchdog still holds the lock on a revert note."""
-    for path in watchdog.note_file("").path.parent.glob("*"):
+    for path in revert_watchdog.note_file("").path.parent.glob("*"):
         with path.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -77,10 +77,10 @@ class WatchdogJob(Value):
     access: PowerControlSpec
 
 
-class Watchdog(Protocol):
+class RevertWatchdog(Protocol):
     """Runs the revert of a provider fault after a delay. All methods are idempotent."""
 
-    def avoiding(self, affected_nodes: Collection[str]) -> Watchdog:
+    def avoiding(self, affected_nodes: Collection[str]) -> RevertWatchdog:
         """Return a watchdog that arms no revert on the affected nodes."""
         ...
 
@@ -114,7 +114,7 @@ class Watchdog(Protocol):
         ...
 
 
-def finish_revert(note: RevertNote, watchdog: Watchdog | None) -> str:
+def finish_revert(note: RevertNote, watchdog: RevertWatchdog | None) -> str:
     """Disarm the watchdog and remove the note of a reverted fault.
 
     If the watchdog is unreachable, keep the note and return a warning to append to the result. A later run then removes
