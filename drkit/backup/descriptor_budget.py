@@ -35,6 +35,7 @@ def require_valid_details(source: Source, details: dict[str, Any]) -> None:
             stored = SourceEntry.model_validate(json.loads(text))
             kind_of(source).details.of(stored)
             kind_of(source).measure(stored)
+            list(kind_of(source).warnings(stored))
             return
     except (DrkitError, ValueError, TypeError, RecursionError) as error:
         raise SourceFailed("its metadata is malformed", "look for a name that is not valid UTF-8") from error

@@ -35,7 +35,7 @@ from drkit.common.errors import (
     VaultConnectionLost,
     VaultFull,
 )
-from drkit.common.progress import Reporter, Task
+from drkit.common.progress import Reporter, Task, unexpected_error
 from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.sources.kinds import kind_of
 from drkit.steps.source import Details, Source
@@ -185,6 +185,8 @@ class VaultWriter:
             self._entries[source.name] = self.report_failure(source, error, started)
         except DrkitError as error:
             self._entries[source.name] = self.report_failure(source, self._give_up_vault(error), started)
+        except Exception as error:  # noqa: BLE001 - a defect must not keep the other sources from being saved
+            self._entries[source.name] = self.report_failure(source, unexpected_error(error), started)
 
     def _back_up(self, position: int) -> None:
         source = self._sources[position]

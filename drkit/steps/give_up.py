@@ -18,6 +18,7 @@ from drkit.common import process
 from drkit.common.errors import (
     ClusterBusy,
     DrkitError,
+    KubeUnreachable,
     PrerequisiteRefused,
     RestoreFailed,
     SourceFailed,
@@ -31,7 +32,7 @@ from drkit.steps.step_results import GivenUp, StepResult
 
 _LAST_TRY_SECONDS = 30.0
 """Replaces ``stall_timeout`` for a step that has hung before, once the user has accepted its loss."""
-_SHARED_FAILURES = (VaultUnreachable, VaultLocked, ClusterBusy)
+_SHARED_FAILURES = (VaultUnreachable, VaultLocked, KubeUnreachable, ClusterBusy)
 """These say nothing about the source, and would cost all others too."""
 
 

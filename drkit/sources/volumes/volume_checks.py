@@ -9,21 +9,22 @@ from drkit.cluster.kube.access_review import (
     load_permissions,
     missing_permissions,
 )
-from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi
+from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_items
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
-from drkit.sources.volumes.volume_claims import ClaimAccess
+from drkit.sources.volumes.volume_claims import CLAIMS, ClaimAccess, select_claims
 from drkit.sources.volumes.volume_source import claim_sources
 
 
 def check_volumes(config: Config, api: KubeApi) -> str:
     """Locate the selected claims. Access to their nodes has its own checks."""
     sources = claim_sources(config.volumes, api, lambda _: None)
-    if not sources:
-        raise SourceFailed(
-            "volumes: no bound claim has these labels", "list the claims: kubectl get pvc -A --show-labels"
-        )
-    return "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
+    if not sources and not select_claims(config.volumes, list_items(api, CLAIMS)):
+        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
+    return (
+        "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
+        or "no selected claim has a volume yet"
+    )
 
 
 def _describe_claim(access: ClaimAccess) -> str:

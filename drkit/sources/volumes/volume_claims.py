@@ -65,9 +65,7 @@ def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Re
     return [
         claim_key(claim)
         for claim in claims
-        if claim_key(claim).namespace == entry.namespace
-        and entry.labels.items() <= fields.labels(claim).items()
-        and fields.text(claim, "spec", "volumeName")  # a claim that no pod has used yet has no data
+        if claim_key(claim).namespace == entry.namespace and entry.labels.items() <= fields.labels(claim).items()
     ]
 
 

@@ -31,12 +31,7 @@ def volume(**spec: Any) -> Object:
 
 def test_claims_are_selected_by_name_and_labels() -> None:
     """A named claim need not exist. A claim selected twice goes to the vaults of both entries."""
-    existing = [
-        claim("a", "one", "pv", app="web"),
-        claim("a", "two", "pv", app="web", tier="x"),
-        claim("b", "one", "pv", app="web"),
-    ]
-    existing.append(claim("a", "never-used", app="web"))
+    existing = [claim("a", "one", app="web"), claim("a", "two", app="web", tier="x"), claim("b", "one", app="web")]
     entries = [
         VolumeSelector(namespace="a", labels={"app": "web"}),
         VolumeSelector(claim="a/two", vaults=["offsite", "cluster"]),
