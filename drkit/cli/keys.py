@@ -19,7 +19,7 @@ from drkit.cli.common import (
 )
 from drkit.cli.completion import complete_vaults
 from drkit.common.clock import format_timestamp
-from drkit.common.text_format import printable
+from drkit.common.text_format import printable, printable_message
 
 _BUNDLE_OPTION = typer.Option(
     "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."
@@ -88,7 +88,7 @@ def export(
 
 
 def _describe_missing(name: str, reason: str) -> str:
-    return printable(f"NOT INCLUDED: {name}: {reason}")
+    return printable_message(f"NOT INCLUDED: {name}: {reason}")
 
 
 @handle_errors
@@ -110,7 +110,7 @@ def check(
         if as_json:
             show_json(current)
         else:
-            print_line(f"escrow: {printable(current.message)}")
+            print_line(f"escrow: {printable_message(current.message)}")
             print_line("decryption was not tested; run: drkit keys check --identity FILE")
         return
     verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), identity)
@@ -120,7 +120,7 @@ def check(
     print_line(f"decrypted the bundle created at {format_timestamp(verified.created)}")
     for result in verified.vaults:
         point = f" ({result.point})" if result.point else ""
-        print_line(printable(f"vault {result.vault}: {result.message}{point}"))
+        print_line(printable_message(f"vault {result.vault}: {result.message}{point}"))
     print_lines(_describe_missing(item.name, item.reason) for item in verified.missing)
 
 

@@ -21,7 +21,7 @@ from drkit.cli.common import (
 )
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import WrongKey
-from drkit.common.text_format import format_size, printable
+from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
     from drkit.backup.inspect_points import ListedPoint, PointList, ShownPoint
@@ -86,7 +86,7 @@ def _print_list(listing: PointList) -> None:
             f"from {format_timestamp(first)} to {format_timestamp(last)}" for first, last in status.periods
         )
         lines = (covered and f"recoverable to any second {covered}", status.problem)
-        print_line(printable(f"{status.source}: {'; '.join(filter(None, lines))}"))
+        print_line(printable_message(f"{status.source}: {'; '.join(filter(None, lines))}"))
 
 
 def _format_row(point: ListedPoint) -> list[str]:
@@ -124,7 +124,7 @@ def _print_point(point: ShownPoint) -> None:
     print_line(f"{point.id} of {printable(point.cluster)}, {period}")
     print_line(point.state)
     for warning in point.warnings:
-        print_line(f"warning: {printable(warning)}")
+        print_line(f"warning: {printable_message(warning)}")
     for loss in point.shrinkage:
         print_line(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
     for source in point.sources:
@@ -132,7 +132,7 @@ def _print_point(point: ShownPoint) -> None:
         note = f" ({point.missing_copies[label]})" if label in point.missing_copies else ""
         print_line(f"\n{printable(label)}: {source.status}{note}")
         if not source.ok:
-            print_line(f"  {printable(source.error)}")
+            print_line(f"  {printable_message(source.error)}")
         if not source.stored:
             continue
         print_line(f"  {format_size(source.size)}, SHA-256 {source.sha256}")

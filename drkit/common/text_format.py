@@ -87,7 +87,7 @@ def printable_lines(text: str) -> str:
 
 def printable_message(text: str) -> str:
     """Return a message with its further lines indented, so that none can pass for a line of drkit's own."""
-    return printable_lines(text.strip().replace("\r\n", "\n")).replace("\n", "\n    ")
+    return printable_lines(text.rstrip().replace("\r\n", "\n")).replace("\n", "\n    ")
 
 
 def printable(text: str) -> str:

@@ -11,7 +11,7 @@ from tests.support import ROOT
 NAMED_BY_THE_USER = {
     ("cli/backup.py", "manifests"): "the argument of drkit backup",
     ("common/config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
-    ("common/config/sections.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
+    ("common/config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
 }
 OTHER_MEANINGS = {
     ("common/config/model.py", "volumes"): "a key of drkit.yaml",

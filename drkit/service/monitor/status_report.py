@@ -16,6 +16,7 @@ from drkit.common.text_format import (
     format_size,
     format_table,
     printable,
+    printable_message,
 )
 from drkit.service.monitor.cluster_status import (
     AssessedSource,
@@ -222,8 +223,8 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
     shown = count_shown(len(status.findings), _MAX_FINDINGS)
     for finding in status.findings[:shown]:
         mark = "!" if finding.is_failure else "-"
-        yield printable(f"  {mark} {finding.message}")
-        yield printable(f"      {finding.hint}")
+        yield printable_message(f"  {mark} {finding.message}")
+        yield printable_message(f"      {finding.hint}")
     if len(status.findings) > shown:
         yield f"    and {len(status.findings) - shown} more: drkit status --json"
     yield ""

@@ -114,7 +114,7 @@ def test_selected_volumes_must_exist(config: Config, api: MemoryApi, host: BorgS
     api.add(VOLUMES)
     assert "no claim has these labels" in config.check(expect=3)["volumes"]["message"]
     claim["metadata"]["labels"]["backup"] = "files"
-    assert "no selected claim has a volume yet" in config.check(expect=3)["volumes"]["message"]
+    assert "no selected claim has a volume yet" in config.check()["volumes"]["message"]
     claim["spec"]["volumeName"] = "pv-1"
     required = [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-w1"]}]
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": required}]}}
