@@ -131,6 +131,8 @@ def choose_instance(
     primary, target = view.current_primary, view.target_primary
     if not primary:
         return "it has no primary yet"
+    if target == "pending":  # the operator's marker, not a pod
+        return f"its primary {primary} has failed, and no replica is chosen yet"
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
     ready = ready_instances(cluster, view, pods)

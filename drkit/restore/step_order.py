@@ -40,6 +40,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     if takes_over:
         serving = graph.add(traffic_steps(draft), after=resumed)
         graph.add(dns_steps(draft), after=verified + serving)
+    graph.add(phases[RestorePhase.HANDOVER], after=verified)
     return tuple(graph.steps)
 
 

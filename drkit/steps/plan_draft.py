@@ -44,6 +44,8 @@ class RestorePhase(Enum):
     """Resume the suspended workloads."""
     FINAL_STATE = auto()
     """Complete the running cluster, and compare it with the backup. DNS changes only after this."""
+    HANDOVER = auto()
+    """Prepare for the user's next step, and for the next failure. Traffic does not wait for this."""
 
 
 @dataclass(kw_only=True)

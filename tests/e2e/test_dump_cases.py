@@ -22,7 +22,7 @@ from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, Ta
 from drkit.sources.k3s.restore.restore_datastore import _load as load_datastore
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore import load_and_verify, restore_roles
 from drkit.sources.postgres.restore.single_table import restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
@@ -156,7 +156,7 @@ def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: 
     backup, access = back_up(old_server.access(), tmp_path), new_server.access(user="shop")
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
-    assert load_and_verify.create_roles(backup.target(access).destination, script, None, refused.append) == []
+    assert restore_roles.create_roles(backup.target(access).destination, script, None, refused.append) == []
     assert [item.retry.partition(" --")[0] for item in refused] == [
         "CREATE ROLE clerk;",
         "ALTER ROLE clerk PASSWORD <hidden>;",

@@ -14,7 +14,7 @@ from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.load.load_dump import RefusedObject
-from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore import load_and_verify, restore_roles
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, create_roles, start_server
 
 pytestmark = pytest.mark.slow
@@ -43,7 +43,7 @@ def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, 
         dumped = access.globals()
     else:
         dumped = roles.dump_globals(access.dsn, source.postgres.major, (), role="none")
-    load_and_verify.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
+    restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]
 
@@ -183,7 +183,7 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
         ALTER ROLE api SET "plpgsql.variable_conflict" TO 'very-secret';
         CREATE ROLE traced; ALTER ROLE traced SET session_preload_libraries TO 'auto_explain';"""
     refused: list[RefusedObject] = []
-    load_and_verify.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), script, None, refused.append)
+    restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), script, None, refused.append)
     assert [item.retry.partition(" --")[0] for item in refused] == [
         "ALTER ROLE api SET session_preload_libraries TO <hidden>, <hidden>;",
         """ALTER ROLE api SET "plpgsql.variable_conflict" TO <hidden>;""",

@@ -47,14 +47,21 @@ def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:
     until(lost_cluster.serves_all_documents, 240, 1)
     workloads = lost_cluster.kubectl("get", "deployments,statefulsets,cronjobs", "-A", "-o", "json").out
     assert "drkit.dev/suspended" not in workloads
-    until(
-        lambda: (
-            [cluster["status"].get("readyInstances") for cluster in lost_cluster.items("clusters.postgresql.cnpg.io")]
-            == [2]
-        ),
-        240,
-        1,
-    )
+    assert_handed_over(lost_cluster)
+
+
+def assert_handed_over(lost_cluster: LostCluster) -> None:
+    """Assert that the database has its replica and its owner's settings, and that the user can deploy."""
+    (cluster,) = lost_cluster.items("clusters.postgresql.cnpg.io")
+    assert cluster["status"]["readyInstances"] == 2
+    assert "drkit.dev/" not in str(cluster)
+    query = """select rolcreatedb, rolconfig, pg_has_role(oid, 'pg_monitor', 'member')
+        from pg_roles where rolname = 'docfast'"""
+    primary = ("-n", cluster["metadata"]["namespace"], cluster["status"]["currentPrimary"], "-c", "postgres")
+    role = lost_cluster.kubectl("exec", *primary, "--", "psql", "-U", "postgres", "-Atc", query)
+    assert role.out.strip() == "t|{statement_timeout=77s}|t"
+    for obj in lost_cluster.items("deployments,cronjobs,clusters.postgresql.cnpg.io,poolers", "--show-managed-fields"):
+        assert "drkit" not in {entry["manager"] for entry in obj["metadata"]["managedFields"]}, obj["metadata"]["name"]
 
 
 def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: LostCluster) -> None:

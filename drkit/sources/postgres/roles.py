@@ -1,7 +1,4 @@
-"""Dump a server's roles with pg_dumpall, and restore the missing ones.
-
-An existing role keeps its attributes, password and settings. It only joins the groups that the restore creates.
-"""
+"""Dump a server's roles with pg_dumpall, and select the statements of that script for a restore."""
 
 from __future__ import annotations
 
@@ -27,6 +24,7 @@ _PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO
 _CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
 """Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
+_PASSWORD = re.compile(r" PASSWORD +E?'(?:[^']|'')*'")
 _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
 
@@ -150,6 +148,26 @@ def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[st
             # The original grantor may not exist, so the restoring user becomes the grantor.
             selected.append(_GRANTED_BY.sub("", statement))
     return selected
+
+
+def existing_role_statements(
+    sql: str, existing: AbstractSet[str], names: AbstractSet[str], *, keep_passwords: AbstractSet[str]
+) -> list[str]:
+    """Return the statements that give existing roles their attributes, settings and existing groups.
+
+    Args:
+        names: the roles to define, among the ``existing`` ones.
+        keep_passwords: the roles whose password stays as it is.
+    """
+    defined = names & set(created_roles(split_statements(sql)))
+    statements = []
+    for statement in missing_role_statements(sql, existing - defined, defined):
+        definition = _ROLE_STATEMENT.match(statement)
+        if definition and definition["rest"].startswith(" WITH ") and _unquote(definition[1]) in keep_passwords:
+            statements.append(statement[: definition.start("rest")] + _PASSWORD.sub("", definition["rest"]))
+        elif not statement.startswith("CREATE"):
+            statements.append(statement)
+    return statements
 
 
 def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present: AbstractSet[str]) -> bool:

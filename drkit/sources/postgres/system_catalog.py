@@ -286,7 +286,8 @@ def list_required_roles(session: SqlSession) -> list[str]:
     """
     rows = session.execute(
         """with recursive needed (oid) as (
-               select oid from pg_catalog.pg_roles where oid = 10
+               select oid from pg_catalog.pg_roles
+                where oid = 10 or rolname in ('pg_read_all_data', 'pg_write_all_data', 'pg_maintain')
                union select r.oid from pg_catalog.pg_shdepend d join pg_catalog.pg_roles r on r.oid = d.refobjid
                 where d.refclassid = 'pg_catalog.pg_authid'::regclass and r.rolname !~ '^pg_'
                   and (d.dbid = (select oid from pg_catalog.pg_database where datname = current_database())

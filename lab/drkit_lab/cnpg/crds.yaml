@@ -34,6 +34,14 @@ spec:
               properties:
                 instances: {type: integer, minimum: 1, default: 1}
                 imageName: {type: string}
+                bootstrap:
+                  type: object
+                  additionalProperties: {type: object, x-kubernetes-preserve-unknown-fields: true}
+                  # As the operator's webhook does (validateBootstrapMethod). It allows changing the method.
+                  x-kubernetes-validations:
+                    - rule: size(self) <= 1
+                      reason: FieldValueForbidden
+                      message: Only one bootstrap method can be specified at a time
                 storage:
                   type: object
                   x-kubernetes-preserve-unknown-fields: true

@@ -179,9 +179,9 @@ def test_operations_skip_an_object_with_another_uid(memory_server: MemoryApi) ->
 
 
 def test_cluster_is_recreated_once_from_the_saved_spec(memory_server: MemoryApi) -> None:
-    memory_server.objects[CLUSTERS.path][0]["spec"]["externalClusters"] = [{"name": "old"}]
+    memory_server.objects[CLUSTERS.path][0]["spec"]["replica"] = {"source": "old"}
     warnings = remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
-    assert warnings == ("references to other clusters are removed (externalClusters)",)
+    assert warnings == ("no longer a replica of another cluster; change that in your own manifest before you apply it",)
     polls = []
 
     def pause(_: float) -> None:
@@ -193,7 +193,7 @@ def test_cluster_is_recreated_once_from_the_saved_spec(memory_server: MemoryApi)
         primary = create_cluster(make_client(memory_server), MAIN, ID)
     assert (primary.pod, polls) == ("main-db-1", [1])
     recreated = copy.deepcopy(memory_server.objects[CLUSTERS.path][0])
-    assert recreated["metadata"]["annotations"] == {RESTORE_ID_ANNOTATION: ID}
+    assert recreated["metadata"]["annotations"][RESTORE_ID_ANNOTATION] == ID
     assert recreated["spec"]["bootstrap"]["initdb"]["owner"] == "docfast"
     assert names(memory_server, CONFIG_MAPS) == []
     assert remove_old_cluster(make_client(memory_server), MAIN, {}, ID) == ()

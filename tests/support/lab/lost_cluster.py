@@ -28,6 +28,9 @@ from tests.support.waiting import until
 Lab = dict[str, Any]
 NAMESPACE, CLUSTER = "postgres", "main-db"
 DATABASE = f"{NAMESPACE}/{CLUSTER}"
+CUSTOM_ROLE = (
+    "alter role docfast createdb; alter role docfast set statement_timeout = '77s'; grant pg_monitor to docfast"
+)
 BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 400000) g"
 """Enough rows to keep a load running for several seconds, so that a test can interfere."""
 RESTORE_SECONDS = 900.0
@@ -235,7 +238,7 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     documents = {uuid.uuid4().hex: f"document {number}" for number in range(20)}
     for key, text in documents.items():
         until(lambda key=key, text=text: request_document(address, host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]
-    psql = ("psql", "-U", "postgres", "-d", "docfast", "-c", BULK)
+    psql = ("psql", "-U", "postgres", "-d", "docfast", "-c", BULK, "-c", CUSTOM_ROLE)
     result = kubectl(lab, "exec", "-n", NAMESPACE, f"{CLUSTER}-1", "-c", "postgres", "--", *psql)
     assert result.status == 0, result
     image = kubectl(lab, "get", "deployment/docfast", "-n", "docfast", "-o", "jsonpath={..image}").out.split()[0]

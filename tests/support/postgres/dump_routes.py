@@ -17,7 +17,7 @@ from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.load.load_dump import LoadResult
-from drkit.sources.postgres.restore import load_and_verify, target_database
+from drkit.sources.postgres.restore import load_and_verify, restore_roles, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
@@ -111,7 +111,7 @@ def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list
     warnings: list[str] = []
     script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
     destination = backup.target(access).destination
-    load_and_verify.create_roles(destination, script, backup.entry.details["roles"], warn=warnings.append)
+    restore_roles.create_roles(destination, script, backup.entry.details["roles"], warn=warnings.append)
     return warnings
 
 

@@ -20,7 +20,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore import owners
-from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, target_database
+from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, restore_roles, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
@@ -77,7 +77,7 @@ class RestoreSteps:
         blocks: list[bytes] = []
         stream_archive(self._vault(source), source, blocks.append)
         destination = PrimaryDestination(self.kube, self.cluster, "postgres", application_name(self.restore))
-        return load_and_verify.create_roles(destination, b"".join(blocks).decode(), None)
+        return restore_roles.create_roles(destination, b"".join(blocks).decode(), None)
 
     def owners(self) -> Any:
         """Make the new Cluster the owner of its Secrets."""

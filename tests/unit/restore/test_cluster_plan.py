@@ -107,10 +107,15 @@ def test_workloads_resume_only_after_verification_and_fencing(plan: RestorePlan)
 
 
 @given(restore_plans())
-def test_dns_is_changed_last(plan: RestorePlan) -> None:
+def test_dns_waits_for_everything_but_the_handover(plan: RestorePlan) -> None:
     steps = plan.steps
     for last in step_ids(steps, "dns"):
-        assert prerequisites(steps)[last] == {step.id for step in steps} - {last}
+        assert prerequisites(steps)[last] == {step.id for step in steps} - {
+            last,
+            "field-managers",
+            "replicas",
+            "database-replicas",
+        }
 
 
 @given(restore_plans())
@@ -214,12 +219,16 @@ def test_steps_of_reference_cluster_in_etcd_mode() -> None:
             for action in ("create", "load", "analyze", "verify", "rename-database", "settings")
         ),
         "owners",
+        "bootstrap",
         "fence",
         "resume-workloads",
         "objects",
         "balancer",
         "health",
         "dns",
+        "field-managers",
+        "replicas",
+        "database-replicas",
     ]
 
 

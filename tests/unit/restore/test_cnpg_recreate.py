@@ -13,8 +13,10 @@ from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import volume_bytes
 from drkit.common.values import Ref
+from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch
 from drkit.sources.postgres.details import DumpDetails, DumpVersions
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
+from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
     build_record,
@@ -23,10 +25,10 @@ from drkit.sources.postgres.restore.cnpg_recreate import (
     recorded_replacement,
 )
 from drkit.sources.postgres.restore.cnpg_spec import (
-    RESTORE_ID_ANNOTATION,
     ReplacementCluster,
     build_replacement,
     find_incompatibilities,
+    finishing_patch,
 )
 
 Object = dict[str, Any]
@@ -79,6 +81,10 @@ def make_object(name: str, *, labels: Object | None = None, spec: Object | None 
     }
 
 
+def finished(recreated: ReplacementCluster) -> Object:
+    return apply_merge_patch(copy.deepcopy(recreated.cluster), finishing_patch(recreated.cluster) or {})
+
+
 def initdb(recreated: ReplacementCluster) -> Object:
     (method,) = recreated.cluster["spec"]["bootstrap"]
     assert method == "initdb"
@@ -112,7 +118,7 @@ def test_owner_and_database_default_to_the_app_secret() -> None:
 
 
 @pytest.mark.parametrize("method", ["recovery", "pg_basebackup"])
-def test_recovery_and_replica_settings_are_dropped(method: str) -> None:
+def test_other_data_sources_are_set_aside_until_the_data_is_loaded(method: str) -> None:
     spec = {
         "bootstrap": {method: {"source": "old", "database": "shop", "owner": "keeper", "secret": {"name": "s"}}},
         "externalClusters": [{"name": "old"}],
@@ -121,7 +127,10 @@ def test_recovery_and_replica_settings_are_dropped(method: str) -> None:
     recreated = build_replacement(cluster(spec), [], {}, ID)
     assert initdb(recreated) == {"database": "shop", "owner": "keeper", "secret": {"name": "s"}}
     assert not {"externalClusters", "replica"} & recreated.cluster["spec"].keys()
-    assert len(recreated.warnings) == 3
+    assert [warning.partition(";")[0] for warning in recreated.warnings] == ["no longer a replica of another cluster"]
+    for replacement in (recreated, cloning_replacement(CLUSTER, recreated)):
+        final = finished(replacement)["spec"]
+        assert (final["bootstrap"], final["externalClusters"]) == (spec["bootstrap"], spec["externalClusters"])
 
 
 def test_encoding_and_locale_come_from_the_descriptor() -> None:
@@ -164,7 +173,7 @@ def test_hibernation_and_fencing_are_removed() -> None:
     """They would make the restore wait forever."""
     annotations = {"cnpg.io/hibernation": "on", "cnpg.io/fencedInstances": '["*"]', "mine": "kept"}
     recreated = build_replacement(cluster(annotations=annotations, finalizers=["x"]), [], {}, ID)
-    assert recreated.cluster["metadata"]["annotations"] == {"mine": "kept", RESTORE_ID_ANNOTATION: ID}
+    assert finished(recreated)["metadata"]["annotations"] == {"mine": "kept"}
     assert "finalizers" not in recreated.cluster["metadata"]
     assert len(recreated.warnings) == 2
 

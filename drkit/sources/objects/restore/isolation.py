@@ -157,7 +157,8 @@ class RehearsalFilter:
             case "cert-manager.io":
                 return kind in _ISSUERS and "acme" in _spec(obj)
             case "postgresql.cnpg.io":
-                return kind in {"ScheduledBackup", "Backup"}
+                # A Subscription would consume the live subscriber's replication slot.
+                return kind in {"ScheduledBackup", "Backup", "Subscription"}
             case "helm.cattle.io":
                 # The objects that the chart installed are in the backup too, and are filtered individually.
                 return matches_name(_spec(obj).get("chart"), DEFERRED_CONTROLLERS + _CLOUD_CONTROLLER + _CSI_DRIVER)

@@ -6,6 +6,7 @@ from drkit.common.errors import VerificationFailed
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.backed_up_objects import object_selectors, selected_namespaces
+from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
 from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, parse_selector
 from drkit.sources.objects.restore.object_steps import (
     ApplyManifests,
@@ -34,13 +35,19 @@ class ObjectRestorer(Restorer):
         if draft.mode is not RestoreMode.ETCD:
             draft.add(RestorePhase.OBJECTS, ApplyManifests() if draft.mode.is_rebuild else _apply_selected(draft))
             draft.add(RestorePhase.OWNERS, RestoreOwners())
+        if MANIFESTS_SOURCE in draft.sources:
+            draft.add(RestorePhase.HANDOVER, ReturnFields())
         if not draft.mode.is_rebuild:
             return
         patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.patches else []
         if MANIFESTS_SOURCE in draft.sources:
             draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *patched)
+            draft.add(RestorePhase.HANDOVER, AwaitWorkloadReplicas())
         else:
-            draft.warn("no manifests were backed up: object counts are not compared")
+            draft.warn(
+                "no manifests were backed up: object counts are not compared, and the next server-side apply may need"
+                " --force-conflicts"
+            )
 
     def source_selector(self, selector: str) -> str:
         return selector.partition("/")[0]

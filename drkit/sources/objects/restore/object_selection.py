@@ -158,11 +158,8 @@ def spool_objects(objects: Iterable[TypedObject], *, renamed: Collection[str] = 
 
 def _spool_object(kind: Resource, obj: Object, spool: Spool) -> ObjectEntry:
     namespace, name = _require_name(kind, obj)
-    stored = obj
-    if kind.kind not in {"Service", "Pod"}:  # managed fields are bulky, and only ``was_set_by_client`` reads them
-        stored = {**obj, "metadata": {**obj["metadata"], "managedFields": None}}
     try:
-        record = spool.put(json.dumps(stored, separators=(",", ":")).encode())
+        record = spool.put(json.dumps(obj, separators=(",", ":")).encode())
     except OSError as error:
         raise RestoreFailed(
             f"cannot buffer the objects to restore: {error.strerror}", "free up space in the temporary directory"

@@ -38,8 +38,8 @@ from drkit.sources.objects.restore.suspend_workloads import (
     object_identity,
     suspend,
 )
-from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD
-from drkit.sources.postgres.restore.database_steps import pending_hosts
+from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
+from drkit.sources.postgres.restore.database_steps import pending_hosts, recreated_clusters
 from drkit.steps.plan_contents import PendingData
 from drkit.steps.request import RestoreMode
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
@@ -244,12 +244,13 @@ def _would_start_empty(api: KubeApi, entry: ObjectEntry, pending: PendingData) -
 
 
 def _comparison_filter(context: RestoreContext) -> Transform:
-    """Skip CloudNativePG Clusters, which differ by design, and bare pods that were lost with their node."""
-    admit = admission_filter(context)
+    """Skip the CloudNativePG Clusters that were not recreated, and bare pods that were lost with their node."""
+    admit, recreated = admission_filter(context), recreated_clusters(context)
 
     def comparable(obj: Object) -> Object | None:
         if obj.get("kind") == stale_objects.CLUSTERS.kind and is_cnpg_cluster_or_pooler(obj):
-            return None
+            admitted = admit(obj) if Ref(fields.namespace(obj), fields.name(obj)) in recreated else None
+            return admitted and restored_cluster(admitted, context.restore_id)[0]
         return None if obj.get("kind") == "Pod" and context.plan.mode is RestoreMode.ETCD else admit(obj)
 
     return comparable

@@ -2,12 +2,14 @@
 
 The operator rejects a Cluster whose status lists instances without volumes, and a recovery bootstrap may refer to
 backups that no longer exist. The replacement therefore has no status, starts empty (``bootstrap.initdb``), reuses the
-existing Secrets, and is loaded from the dumps. See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
+existing Secrets, and is loaded from the dumps. Then it gets its declared data sources back, so that the user's own
+manifest applies again. See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -21,6 +23,9 @@ from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
+_SOURCES_ANNOTATION: Final = "drkit.dev/data-sources"
+"""Holds the original values of ``_DATA_SOURCES``, as JSON, while the replacement has others."""
+_DATA_SOURCES: Final = ("bootstrap", "externalClusters")
 APPLIED_AFTER_LOAD: Final = frozenset(
     ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
 )
@@ -71,34 +76,64 @@ def build_replacement(
         databases: the descriptor details of the Cluster's backed-up databases, by name.
         restore_id: becomes part of the ``serverName`` under which the Cluster archives its own backups.
     """
-    manifest = {
-        key: value
-        for key, value in strip_generated_fields(original).items()
-        if key in {"apiVersion", "kind", "metadata", "spec"}
-    }
-    name = str(original["metadata"]["name"])
-    spec = dict(fields.mapping(manifest, "spec"))
-    metadata, warnings = _clean_metadata(fields.mapping(manifest, "metadata"), restore_id)
+    manifest, warnings = restored_cluster(original, restore_id)
+    spec, metadata = manifest["spec"], manifest["metadata"]
     method, options = _find_bootstrap(spec)
-    secret = str(fields.at(options, "secret", "name") or f"{name}-app")
+    secret = str(fields.at(options, "secret", "name") or f"{metadata['name']}-app")
     login = _read_login(secret, secrets)
     database = str(options.get("database") or login.get("dbname") or "app")
     owner = str(options.get("owner") or login.get("username") or database)
     initdb = {key: value for key, value in options.items() if method == "initdb" and key in _PRESERVED_INITDB_KEYS}
     initdb |= _locale_options(databases.get(database, DumpDetails()))
+    declared = json.dumps({key: spec.pop(key, None) for key in _DATA_SOURCES})
+    # The original has the annotation too if it was backed up during a restore.
+    metadata["annotations"] = {
+        _SOURCES_ANNOTATION: declared,
+        **metadata["annotations"],
+        RESTORE_ID_ANNOTATION: restore_id,
+    }
     spec["bootstrap"] = {"initdb": {**initdb, "database": database, "owner": owner, "secret": {"name": secret}}}
-    warnings += _drop_data_sources(method, options, spec)
-    warnings += _rename_archives(name, spec, restore_id.lower())
-    return ReplacementCluster({**manifest, "metadata": metadata, "spec": spec}, database, owner, tuple(warnings))
+    skipped = sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"})
+    if method == "initdb" and skipped:
+        warnings.append(f"one-time bootstrap steps are not run again ({', '.join(skipped)})")
+    return ReplacementCluster(manifest, database, owner, tuple(warnings))
 
 
-def _clean_metadata(metadata: Mapping[str, Any], restore_id: str) -> tuple[Object, list[str]]:
+def restored_cluster(original: Object, restore_id: str) -> tuple[Object, list[str]]:
+    """Return a Cluster as a finished restore leaves it, and a warning for each difference from the original."""
+    manifest = strip_generated_fields(original)
+    metadata, spec = dict(manifest["metadata"]), dict(fields.mapping(manifest, "spec"))
+    metadata.pop("finalizers", None)  # they applied to the old Cluster only
     annotations = fields.mapping(metadata, "annotations")
-    remaining = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
-    warnings = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
-    # The finalizers applied to the old Cluster only.
-    result = {key: value for key, value in metadata.items() if key != "finalizers"}
-    return {**result, "annotations": {**remaining, RESTORE_ID_ANNOTATION: restore_id}}, warnings
+    metadata["annotations"] = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
+    changes = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
+    if spec.pop("replica", None) is not None:
+        changes.append("no longer a replica of another cluster")
+    changes += _rename_archives(metadata["name"], spec, restore_id.lower())
+    warnings = [f"{change}; change that in your own manifest before you apply it" for change in changes]
+    return {
+        "apiVersion": manifest["apiVersion"],
+        "kind": manifest["kind"],
+        "metadata": metadata,
+        "spec": spec,
+    }, warnings
+
+
+def finishing_patch(replacement: Object) -> Object | None:
+    """Return the merge patch that removes all temporary fields from a running replacement, if it has any."""
+    try:
+        declared = json.loads(fields.text(replacement, "metadata", "annotations", _SOURCES_ANNOTATION))
+    except (ValueError, RecursionError):
+        return None
+    spec = {key: _replacing(fields.at(replacement, "spec", key), fields.at(declared, key)) for key in _DATA_SOURCES}
+    return {"metadata": {"annotations": {RESTORE_ID_ANNOTATION: None, _SOURCES_ANNOTATION: None}}, "spec": spec}
+
+
+def _replacing(current: Any, desired: Any) -> Any:
+    """Return the merge patch that turns one value into another. A key is removed only if the patch names it."""
+    if not isinstance(current, dict) or not isinstance(desired, dict):
+        return desired
+    return {key: _replacing(current.get(key), desired.get(key)) for key in current | desired}
 
 
 def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -133,18 +168,6 @@ def _locale_options(details: DumpDetails) -> Object:
     return options
 
 
-def _drop_data_sources(method: str, options: Mapping[str, Any], spec: Object) -> Iterator[str]:
-    if method != "initdb":
-        yield f"bootstrapped with initdb instead of {method}: the data is loaded from the dumps"
-    if spec.pop("replica", None) is not None:
-        yield "no longer a replica of another cluster"
-    if spec.pop("externalClusters", None):
-        yield "references to other clusters are removed (externalClusters)"
-    skipped = sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"})
-    if method == "initdb" and skipped:
-        yield f"one-time bootstrap steps are not run again ({', '.join(skipped)})"
-
-
 def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
     """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
 
@@ -167,7 +190,7 @@ def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
 
 
 def _describe_rename(settings: Mapping[str, Any], new_name: str, name: str) -> str:
-    return f"new backups and WAL go to {new_name}; earlier ones stay under {settings.get('serverName') or name}"
+    return f"new backups and WAL go to serverName {new_name}, not to {settings.get('serverName') or name}"
 
 
 def postgres_major(cluster: Object) -> int | None:

@@ -107,10 +107,8 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
             draft.warn(f"{source.name} is skipped, and its cluster is not recreated for it")
     for cluster, databases in clusters.items():
         _plan_cnpg_cluster(draft, cluster, databases)
-    if clusters and draft.mode is RestoreMode.ETCD:
-        from drkit.sources.objects.restore.object_steps import RestoreOwners  # noqa: PLC0415 - slow to import
-
-        draft.add(RestorePhase.OWNERS, RestoreOwners())
+    if clusters and draft.mode.is_rebuild:
+        _plan_handover(draft)
     if not draft.request.only and "manifests" in draft.sources:
         _warn_of_empty_clusters(draft, len(clusters))
 
@@ -132,6 +130,16 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
             _add_database(draft, source, source.name.split("/", 3)[3], cluster, after)
         else:
             draft.notes.append(f"{source.name} is left out: it is empty, and every new cluster has one")
+
+
+def _plan_handover(draft: PlanDraft) -> None:
+    from drkit.sources.objects.restore.object_steps import RestoreOwners  # noqa: PLC0415 - slow to import
+    from drkit.sources.postgres.restore import cnpg_handover  # noqa: PLC0415 - slow to import
+
+    if draft.mode is RestoreMode.ETCD:
+        draft.add(RestorePhase.OWNERS, RestoreOwners())
+    draft.add(RestorePhase.OWNERS, cnpg_handover.RestoreBootstrap())
+    draft.add(RestorePhase.HANDOVER, cnpg_handover.AwaitDatabaseReplicas())
 
 
 def _cnpg_cluster(source: SourceEntry) -> Ref | None:

@@ -22,6 +22,7 @@ from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.load.load_dump import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.restore_roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, check_database
 from drkit.sources.postgres.stored_dump import read_globals
@@ -87,16 +88,17 @@ class CreateRoles(_ServerStep):
         if not self.all_roles:
             sources = (context.sources[load.source] for load in planned_loads(context.plan, None))
             needed = {role for source in sources for role in DumpDetails.of(source).roles}
-            if not any(load_and_verify.missing_roles(server, needed) for server in servers):
+            if not any(missing_roles(server, needed) for server in servers):
                 return StepResult()
 
         def report(item: RefusedObject) -> None:
             call.partial(item.what, reason=item.reason, retry=item.retry)
 
         script, on_refusal = read_globals(call.vault, call.source), None if context.request.strict else report
+        is_new = self.cluster in recreated_clusters(context)
         created = []
         for server in servers:
-            created += load_and_verify.create_roles(server, script, needed, on_refusal, call.warn)
+            created += create_roles(server, script, needed, on_refusal, call.warn, is_new=is_new)
         return StepResult(roles_created=tuple(created))
 
     def _servers(self, call: StepCall) -> Collection[RestoreDestination]:
@@ -277,6 +279,11 @@ class RestoreProperties(DatabaseStep):
     def run_on_server(self, call: StepCall) -> None:
         for difference in load_and_verify.restore_properties(self.target(call), resumed=call.is_retry):
             call.warn(difference)
+
+
+def recreated_clusters(context: RestoreContext) -> list[Ref]:
+    """Return the CloudNativePG clusters that this restore has created so far."""
+    return [created.cluster for created in context.results_of(CreatedCluster) if not created.skipped]
 
 
 def planned_loads(plan: RestorePlan, cluster: Ref | None) -> list[LoadDatabase]:

@@ -1,11 +1,11 @@
-"""Restoring one database: create roles, create, load, analyze, verify, rename, and restore properties.
+"""Restoring one database: create, load, analyze, verify, rename, and restore properties.
 
 Every step is idempotent. After a failover it is retried on the new primary a limited number of times.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -26,8 +26,8 @@ from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFaile
 from drkit.common.progress import Task
 from drkit.common.text_format import first_lines
 from drkit.common.waiting import poll
-from drkit.sources.postgres import fingerprints, roles, system_catalog
-from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+from drkit.sources.postgres import fingerprints, system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
@@ -66,7 +66,6 @@ from drkit.vault.vault import Vault
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
 _LOCK_SECONDS = 5.0
-_ROLE_ATTEMPTS = 3
 _TABLES_TO_ANALYZE = """
 select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
   from pg_class c join pg_namespace n on n.oid = relnamespace
@@ -74,86 +73,14 @@ select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
  group by 1, 2"""
 
 
-def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
-    """Return the needed roles that do not exist on the server."""
-
-    def step(server: DatabaseServer, _: int) -> set[str]:
-        with maintenance_session(server) as session:
-            return set(needed) - _list_roles(session)
-
-    return retry_on_failover(destination, step)
-
-
-def create_roles(
-    destination: RestoreDestination,
-    script: str,
-    only: Iterable[str] | None,
-    on_refusal: Callable[[RefusedObject], None] | None = None,
-    warn: Callable[[str], None] = lambda _: None,
-) -> list[str]:
-    """Create the missing roles of a globals script and return their names.
-
-    Args:
-        on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
-        warn: receives a message for each group that an existing role has joined.
-    """
-    names = None if only is None else set(only)
-
-    def step(server: DatabaseServer, _: int) -> tuple[list[str], list[RefusedObject]]:
-        with maintenance_session(server) as session:
-            statements = roles.missing_role_statements(script, _list_roles(session), names)
-            session.execute("begin")
-            reasons = _try_statements(session, statements)
-            # The operator may be creating the same roles concurrently, and existing roles are not redefined.
-            for _attempt in range(_ROLE_ATTEMPTS):
-                if _list_roles(session).isdisjoint(roles.created_roles(reasons)):
-                    break
-                session.execute("rollback and chain")
-                statements = roles.missing_role_statements(script, _list_roles(session), names)
-                reasons = _try_statements(session, statements)
-            refused = [
-                RefusedObject(what="a role definition", reason=reason, statement=f"{statement};")
-                for statement, reason in reasons.items()
-            ]
-            _require_complete(server, refused, strict=on_refusal is None)
-            session.execute("commit")
-            wait_for_replicas(session)
-        return [statement for statement in statements if statement not in reasons], refused
-
-    executed, refused = retry_on_failover(destination, step)
-    for warning in roles.describe_joined_groups(executed):
-        warn(warning)
-    if on_refusal is not None:
-        for item in refused:
-            on_refusal(item)
-    return roles.created_roles(executed)
-
-
-def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
-    """Run statements in the open transaction, and return the reason for each refused one."""
-    reasons = {}
-    for statement in statements:
-        session.execute("savepoint statement")
-        libraries = roles.preloaded_libraries(statement)
-        guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
-        if reason := try_statement(session, guarded):
-            reasons[statement] = reason
-            session.execute("rollback to statement")
-        session.execute("release statement")
-    return reasons
-
-
-def _require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *, strict: bool) -> None:
+def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *, strict: bool) -> None:
+    """Raise ``RestoreFailed`` if anything was refused in a strict restore."""
     if strict and refused:
         reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
         raise RestoreFailed(
             f"{server.display_name}: PostgreSQL refused {reasons}",
             "to restore everything else despite --strict, add --accept-data-loss when you continue",
         )
-
-
-def _list_roles(session: SqlSession) -> set[str]:
-    return {str(name) for (name,) in session.execute("select rolname from pg_catalog.pg_roles")}
 
 
 def create_database(database: TargetDatabase) -> list[str]:
@@ -395,10 +322,10 @@ class _DatabaseLoad:
         def before_rows() -> None:
             if any(name in item.reason for item in load.result.refused_extensions for name in database_names):
                 raise _NeedsFinalName
-            _require_complete(self.server, load.result.refused, strict=self.strict)
+            require_complete(self.server, load.result.refused, strict=self.strict)
 
         load.load_in_sections(partial(log_in, server, self._major(session)), jobs=self.jobs, before_rows=before_rows)
-        _require_complete(self.server, load.result.refused, strict=self.strict)
+        require_complete(self.server, load.result.refused, strict=self.strict)
 
     def _major(self, session: SqlSession) -> int:
         return max(system_catalog.server_major(session), client_major(self.database.details))

@@ -97,6 +97,7 @@ def _settings(spec: ClusterSpec) -> Object:
     bootstrap = {
         "database": initdb.database,
         "owner": initdb.owner,
+        "managed_roles": spec.managed_roles,
         "post_init": initdb.post_init,
         "post_init_application": initdb.post_init_application,
         "source": {

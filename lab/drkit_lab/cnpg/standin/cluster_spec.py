@@ -99,6 +99,8 @@ class ClusterSpec:
     synchronous: Mapping[str, Any] | None
     parameters: Mapping[str, str] = field(default_factory=dict)
     resources: Mapping[str, Any] = field(default_factory=dict)
+    managed_roles: Mapping[str, bool] = field(default_factory=dict)
+    """The roles of ``managed.roles``, and whether each may log in. They are created once, with the cluster."""
     clone_from: Mapping[str, Any] | None = None
     """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names."""
 
@@ -149,10 +151,10 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
     metadata, spec = cluster["metadata"], cluster["spec"]
     name = metadata["name"]
     clone = spec.get("bootstrap", {}).get("pg_basebackup")
-    initdb = clone or spec.get("bootstrap", {}).get("initdb", {})
+    initdb: Object = next(iter(spec.get("bootstrap", {}).values()), {})
     external = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
     database = initdb.get("database") or "app"
-    postgresql = spec.get("postgresql", {})
+    postgresql, roles = spec.get("postgresql", {}), spec.get("managed", {}).get("roles", ())
     return ClusterSpec(
         namespace=metadata["namespace"],
         name=name,
@@ -177,6 +179,7 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         synchronous=postgresql.get("synchronous"),
         parameters=dict(postgresql.get("parameters", {})),
         resources=dict(spec.get("resources", {})),
+        managed_roles={role["name"]: bool(role.get("login")) for role in roles if role.get("ensure") != "absent"},
         clone_from=external.get(clone.get("source"), {}) if clone else None,
     )
 
@@ -255,8 +258,8 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
             "data_dir": DATA,
             "pgpass": f"{SOCKET_DIRECTORY}/pgpass",
             "use_unix_socket": True,
-            # Clone replicas without waiting for a spread checkpoint.
-            "basebackup": [{"checkpoint": "fast"}],
+            # As in CloudNativePG, a replica that joins a busy primary waits for minutes.
+            "basebackup": [{"checkpoint": "spread"}],
             "remove_data_directory_on_rewind_failure": True,
             "remove_data_directory_on_diverged_timelines": True,
             "parameters": {"unix_socket_directories": SOCKET_DIRECTORY, **_TLS},

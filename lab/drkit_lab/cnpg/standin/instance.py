@@ -185,6 +185,11 @@ def bootstrap() -> int:
         role, name = quote_literal(initdb["owner"]), quote_literal(initdb["database"])
         lookups = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
         steps = [step for step, lookup in zip(steps, lookups, strict=True) if not psql(f"select 1 from {lookup}")]  # noqa: S608 - quoted
+    for name, login in initdb["managed_roles"].items():
+        create = f"create role {quote_identifier(name)} {'login' if login else 'nologin'}"
+        block = f"begin {create}; exception when duplicate_object then null; end"
+        steps.append((f"do {quote_literal(block)};", "postgres"))
+    steps.append(("checkpoint;", "postgres"))  # CloudNativePG bootstraps in a Job, which shuts the server down
     return 0 if all(psql(statement, target) is not None for statement, target in steps) else 1
 
 

@@ -156,7 +156,7 @@ def build_status(spec: ClusterSpec, state: ObservedInstances, previous: Object) 
         "phase": _phase(spec, state, leader, previous, healthy=healthy),
         "phaseReason": "drkit's stand-in for CloudNativePG",
     }
-    return {**fields, "currentPrimary": current, "targetPrimary": current} if current else fields
+    return {**fields, "currentPrimary": current, "targetPrimary": leader or "pending"} if current else fields
 
 
 def _phase(spec: ClusterSpec, state: ObservedInstances, leader: str | None, previous: Object, *, healthy: bool) -> str:
