@@ -235,11 +235,13 @@ def test_swap_springs_the_trap_without_locks(
 
 
 @pytest.mark.parametrize("swap", SWAPS)
+@pytest.mark.parametrize("has_room", [True, False])
 def test_relation_replaced_after_the_snapshot(
-    attacker: Attacker, route: DatabaseRoute, monkeypatch: pytest.MonkeyPatch, swap: str
+    attacker: Attacker, route: DatabaseRoute, monkeypatch: pytest.MonkeyPatch, swap: str, has_room: bool
 ) -> None:
     """Names come from the snapshot but resolve to the newest object. The backup notices, and starts again."""
     name = attacker.create_trapped_database(TABLES + SHOP)
+    monkeypatch.setattr(dump, "has_room_for_locks", lambda _: has_room)
     _interfere(monkeypatch, dump, "lock_names", lambda: attacker.run(name, SWAPS[swap]))
     with pytest.raises(dump.TablesBusy):
         _back_up(route(name), content=False)

@@ -23,7 +23,6 @@ from drkit.cluster.sql.sql_session import (
     UNDEFINED_TABLE,
     ManagedSession,
     RowTotals,
-    SqlSession,
     StatementFailed,
 )
 from drkit.cluster.sql.sql_text import public_messages
@@ -33,9 +32,10 @@ from drkit.common.streams import background_stream, widen_pipe
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
 from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
-from drkit.sources.postgres.client.programs import major_version
+from drkit.sources.postgres.client.programs import describe_outdated_dump, major_version
 from drkit.sources.postgres.details import DumpDetails, DumpVersions, Fingerprint, SequenceState, TableFingerprint
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
+from drkit.sources.postgres.dump_locks import can_lock_schemas, has_room_for_locks, list_replaced_names, lock_names
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
 from drkit.sources.postgres.load.schema_privileges import read_schemas
 from drkit.sources.postgres.source_settings import read_source_settings
@@ -60,21 +60,6 @@ _HINTS = {
 LOCK_SECONDS = 10
 _EXPORT_SNAPSHOT = """select pg_export_snapshot(), clock_timestamp()::text,
        txid_snapshot_xmin(txid_current_snapshot()), pg_is_in_recovery()"""
-_TABLES_PER_LOCK = 500
-_QUALIFIED_NAME = "format('%I.%I', n.nspname, c.relname)"
-_RELATIONS = """
-  from pg_class c join pg_namespace n on n.oid = c.relnamespace
- where c.relkind in ('r', 'S') and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
-   and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
-   and (c.oid in (select unnest(extconfig) from pg_extension) or not exists (
-           select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e'))"""
-# Renaming a schema takes no lock, but it waits for a lock on the catalog row. A row that has changed since the snapshot
-# causes a serialization failure.
-_LOCK_SCHEMAS = """
-select 1 from pg_namespace n join pg_database d on d.datname = current_database()
-  join pg_roles r on r.oid = case pg_get_userbyid(nspowner) when 'pg_database_owner' then d.datdba else nspowner end
- where not r.rolsuper and n.nspname !~ '^pg_' and n.oid in (select relnamespace from pg_class)
-   for share of n"""
 
 
 class TablesBusy(SourceInterrupted):
@@ -89,12 +74,16 @@ class DatabaseDump:
         self._session, self._cleanup, self._checksums = session, cleanup, checksums
         self._fingerprint = Fingerprint()
         self._warnings: list[str] = []
-        session.execute("set statement_timeout = 0")
+        # The owner of a database can lock its catalogs too.
+        timeouts = f"set statement_timeout = 0; set lock_timeout = '{LOCK_SECONDS}s'"
+        session.execute(timeouts)
         self._output_settings = system_catalog.read_output_settings(session)
         fingerprints.prepare_session(session)
+        session.execute(timeouts)
         self.server = system_catalog.read_server_facts(session, time.time())
         self._client_version = self.server.version
         self._is_privileged = can_lock_schemas(session)
+        self._locks_all = has_room_for_locks(session)
         snapshot = self._take_snapshot()
         self._tables = system_catalog.list_tables(session)
         self._sequences = system_catalog.list_sequences(session)
@@ -146,6 +135,8 @@ class DatabaseDump:
                 f"PostgreSQL {server.major} was dumped with pg_dump {client}, so a restore needs pg_restore {client};"
                 f" install the matching programs (Debian: postgresql-client-{server.major})"
             )
+        if outdated := describe_outdated_dump(self._client_version, server.version):
+            warnings.append(outdated)
         return DumpDetails(
             fingerprint=self._fingerprint,
             versions=DumpVersions(
@@ -186,11 +177,15 @@ class DatabaseDump:
         session.execute(f"begin isolation level repeatable read, read {'write' if self._is_privileged else 'only'}")
         ((snapshot, taken, xmin, is_standby),) = session.execute(_EXPORT_SNAPSHOT)
         self._snapshot = {} if is_standby else {"time": str(taken), "xmin": int(xmin)}
-        if replaced := lock_names(session, schemas=self._is_privileged):
-            raise TablesBusy(f"{label}: relations were replaced as the dump started: {', '.join(replaced)}")
-        if rewritten := system_catalog.list_rewritten_tables(session):
-            raise TablesBusy(f"{label}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}")
+        self._require_unchanged(lock_names(session, schemas=self._is_privileged, everything=self._locks_all))
         return str(snapshot)
+
+    def _require_unchanged(self, replaced: list[str]) -> None:
+        label = self.access.display_name
+        if replaced:
+            raise TablesBusy(f"{label}: relations were replaced as the dump started: {', '.join(replaced)}")
+        if rewritten := system_catalog.list_rewritten_tables(self._session):
+            raise TablesBusy(f"{label}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}")
 
     def _start_pg_dump(self, snapshot: str) -> DumpProcess:
         arguments = [f"--snapshot={snapshot}", f"--lock-wait-timeout={LOCK_SECONDS * 1000}", "--no-password"]
@@ -198,6 +193,8 @@ class DatabaseDump:
         arguments += [f"--role={system_catalog.current_role(self._session)}", f"--encoding={self.server.encoding}"]
         # Hashes and collations can send a row to another partition on the target.
         arguments.append("--load-via-partition-root")
+        if not self._locks_all:
+            arguments.append("--jobs=1")  # each further job would lock the tables again
         try:
             return self._cleanup.enter_context(self.access.dump(self.server.major, arguments))
         except SourceFailed as error:
@@ -217,10 +214,14 @@ class DatabaseDump:
             reader = DumpReader(blocks if directory is None else dump_format.file_blocks(directory / "toc.dat"))
             toc = reader.read_toc()
             self._client_version = toc.client_version
+            if not self._locks_all:  # by now, pg_dump has locked the tables
+                self._require_unchanged(list_replaced_names(self._session))
             return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
         except UnsupportedDump as error:
             self._warnings.append(f"{error}: this version of drkit can only extract the dump (--into), for pg_restore")
             return {}
+        except StatementFailed as error:
+            raise SourceFailed(f"{self.access.display_name}: {process.tail(str(error))}") from error
         except InvalidDump as error:
             raise SourceFailed(f"{self.access.display_name}: pg_dump's output is incomplete: {error}") from error
         finally:
@@ -257,6 +258,8 @@ class DatabaseDump:
         error.replace_message(public_messages(error.message))
         if "LOCK TABLE" in error.message and "timeout" in error.message:
             return TablesBusy(f"{self.access.display_name}: tables stayed locked by other sessions\n{error.message}")
+        if not self._locks_all and "does not exist" in error.message:
+            return TablesBusy(f"{self.access.display_name}: tables were changed as the dump started\n{error.message}")
         error.hint = error.hint or _find_hint(error.message)
         return error
 
@@ -306,41 +309,3 @@ def start_dump(access: DumpSource, *, checksums: bool) -> DatabaseDump:
             kind = TablesBusy if error.sqlstate in _BUSY_STATES else SourceFailed
             raise kind(f"{access.display_name}: {process.tail(str(error))}", _find_hint(str(error))) from error
         raise
-
-
-def can_lock_schemas(session: SqlSession) -> bool:
-    """Return whether the session is a superuser's on a primary."""
-    ((allowed,),) = session.execute("select current_setting('is_superuser')::bool and not pg_is_in_recovery()")
-    return bool(allowed)
-
-
-def lock_names(session: SqlSession, *, schemas: bool) -> list[str]:
-    """Lock all dumped tables and sequences, and return the names that no longer refer to the snapshot's object.
-
-    pg_dump lists objects in the snapshot but reads them by name, and a name resolves to the newest object. It reads
-    sequences with a query. An owner who puts an indexed table in a sequence's place, by renaming the sequence or its
-    schema, would have the index's expressions evaluated with the privileges of the backup.
-
-    Args:
-        schemas: also lock the schemas that roles other than superusers can rename. See ``can_lock_schemas``.
-    """
-    session.execute(f"set local lock_timeout = '{LOCK_SECONDS}s'")
-    if schemas:
-        session.execute(_LOCK_SCHEMAS)
-    tables = [
-        f"only {name}" for (name,) in session.execute(f"select {_QUALIFIED_NAME} {_RELATIONS} and c.relkind = 'r'")
-    ]
-    for offset in range(0, len(tables), _TABLES_PER_LOCK):
-        session.execute(f"lock table {', '.join(tables[offset : offset + _TABLES_PER_LOCK])} in access share mode")
-    # LOCK refuses sequences. This function locks one by its OID until the transaction ends.
-    session.execute(
-        "select count(case when pg_relation_filenode(c.oid) is not null then pg_sequence_last_value(c.oid) end)"
-        f" {_RELATIONS} and c.relkind = 'S'"
-    )
-    session.execute("set local lock_timeout = 0")
-    # A name that was swapped for the LOCK and swapped back would leave its object unlocked.
-    locked = "c.oid in (select relation from pg_locks where pid = pg_backend_pid())"
-    rows = session.execute(
-        f"select {_QUALIFIED_NAME}, to_regclass({_QUALIFIED_NAME})::oid = c.oid and {locked} {_RELATIONS} order by 1"
-    )
-    return [name for name, is_same in rows if not is_same]

@@ -36,6 +36,16 @@ _RUNS = {rows: re.compile(rb"\0..\0\0[^\n]*+\n" * rows + rb"(?=\0)", re.DOTALL) 
 _ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
 _SHORT_ROW_BYTES = 1024
 _TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[()\[\],]|[^"'()\[\],]+""")
+_COLUMN_VERSION = re.compile(
+    rb"""('[^']*'|"[^"]*")|\nALTER (?:"[^"]*"|[^"';])+ SET \(pg_attver=\d+\);|, pg_attver=\d+|pg_attver=\d+, """
+)
+"""The minor releases of November 2026 mark each column with this option, and their pg_dump leaves it out. An older
+pg_dump writes it, and an older server refuses it."""
+_TABLE_OPTION = re.compile(
+    r"""'[^']*'|"[^"]*"|\nWITH (?P<table>\((?:'[^']*'|[^"'()])*\))"""
+    r"""|\n(?P<statement>ALTER TABLE ONLY (?:"[^"]*"|[^"' ])+ ALTER COLUMN (?P<column>(?:"[^"]*"|[^"' ])+)"""
+    r" SET (?:COMPRESSION \w+|\([\w=.,+ -]*\));)"
+)
 _NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
 """Reserved since version 16. pg_dump prints keywords in upper case, so this is a name."""
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
@@ -151,9 +161,11 @@ def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
     return custom.serialize(entries, session_setup="") + b"".join(blocks)
 
 
-def for_newer_servers(entry: TocEntry) -> TocEntry:
-    """Return the entry in a spelling that newer servers accept too, with the same meaning."""
+def for_other_releases(entry: TocEntry) -> TocEntry:
+    """Return the entry in a spelling that older and newer servers accept too, with the same meaning."""
     definition = entry.definition
+    if entry.kind in ("TABLE", "FOREIGN TABLE", "MATERIALIZED VIEW", "VIEW") and b"pg_attver=" in definition:
+        definition = _COLUMN_VERSION.sub(lambda match: match[1] or b"", definition)
     if entry.kind == "TABLE" and b"\nPARTITION BY " in definition:  # it had no effect, and version 18 refuses it
         definition = definition.replace(b"CREATE UNLOGGED TABLE ", b"CREATE TABLE ", 1)
     if entry.kind in ("FUNCTION", "PROCEDURE") or b"system_user" not in definition + entry.copy:
@@ -180,7 +192,7 @@ def list_items(statement: str) -> Iterator[str]:
 
 
 def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[str, str]]:
-    """Return a table or domain without defaults and checks, and the statements that add them, by description.
+    """Return a table or domain without defaults, checks and options, and the statements that add them, by description.
 
     Args:
         generated: also turn generated columns into ordinary ones.
@@ -203,7 +215,23 @@ def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[st
             statements[f"default of {table[1]}.{name}"] = f"ALTER TABLE {table[1]} ALTER {name} SET DEFAULT {default};"
         else:
             columns.append(item)
-    return table[0] + ", ".join(columns) + definition[table.end() + len(",".join(items)) :], statements
+    rest, options = _split_options(table[1], definition[table.end() + len(",".join(items)) :])
+    return table[0] + ", ".join(columns) + rest, statements | options
+
+
+def _split_options(table: str, rest: str) -> tuple[str, dict[str, str]]:
+    """Take the options that another release or build may not know out of what follows a table's columns."""
+    statements = {}
+
+    def take(match: re.Match[str]) -> str:
+        if match["table"]:
+            statements[f"storage parameters of {table}"] = f"ALTER TABLE {table} SET {match['table']};"
+        elif match["statement"]:
+            what = "options" if match[0].endswith(");") else "compression"
+            statements[f"{what} of {table}.{match['column']}"] = match["statement"]
+        return "" if match.lastgroup else match[0]
+
+    return _TABLE_OPTION.sub(take, rest), statements
 
 
 def _split_domain(definition: str) -> tuple[str, dict[str, str]]:

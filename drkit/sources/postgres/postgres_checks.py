@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from pathlib import Path
 
 import psycopg
 
@@ -40,7 +41,7 @@ def _check_database(config: Config, database: DsnDatabase) -> Finding:
     dsn = read_dsn(database, "databases")
     try:
         with dsn.connect() as connection:
-            major = connection.info.server_version // 10000
+            major, minor = divmod(connection.info.server_version, 10000)
     except psycopg.Error as error:
         raise SourceFailed(
             f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
@@ -50,6 +51,8 @@ def _check_database(config: Config, database: DsnDatabase) -> Finding:
     if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
         hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
         return warning(f"{summary}; missing in version {major}: {', '.join(missing)}", hint)
+    if outdated := programs.describe_outdated_dump(programs.version_output(Path(program)), f"{major}.{minor}"):
+        return warning(summary, outdated)
     return with_scratch_warning(config, summary, [major])
 
 

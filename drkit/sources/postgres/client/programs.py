@@ -32,6 +32,14 @@ def major_version(version: str) -> int:
     return int(re.split(r"\D", version)[0] or 0)
 
 
+def describe_outdated_dump(client: str, server: str) -> str:
+    """Return a warning if pg_dump is an older minor release than the server, given texts such as ``17.2 (Debian)``."""
+    ours, theirs = (re.search(r"(\d+)\.(\d+)", version) for version in (client, server))
+    if not ours or not theirs or ours[1] != theirs[1] or int(ours[2]) >= int(theirs[2]):
+        return ""
+    return f"pg_dump {ours[0]} is older than the server ({theirs[0]}); update it (Debian: postgresql-client-{ours[1]})"
+
+
 def client_major(details: DumpDetails) -> int:
     """Return the oldest version of pg_restore that reads a dump, given the dump's details from the descriptor."""
     return major_version(details.versions.pg_dump or details.versions.postgresql)
@@ -99,12 +107,17 @@ def _installed_version(path: Path) -> int | None:
         return int(directory[1])
     if path.resolve().name == "pg_wrapper":  # Debian's wrapper for the same programs
         return None
+    match = _VERSION.search(version_output(path))
+    return int(match[1]) if match else None
+
+
+def version_output(path: Path) -> str:
+    """Return what a program prints for ``--version``, or an empty string if it does not run."""
     try:
         result = process.run([str(path), "--version"], deadline=10, env=process.clean_environment())
     except (OSError, process.DeadlineExceeded):
-        return None
-    match = _VERSION.search(result.stdout.decode(errors="replace"))
-    return int(match[1]) if match else None
+        return ""
+    return result.stdout.decode(errors="replace")
 
 
 def unprivileged_user() -> str | None:

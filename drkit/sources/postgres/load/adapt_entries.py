@@ -9,7 +9,7 @@ from dataclasses import replace
 from drkit.cluster.sql.sql_session import SqlSession, split_identifiers
 from drkit.sources.postgres import extensions
 from drkit.sources.postgres.details import DumpDetails
-from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_newer_servers
+from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_other_releases
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.refused_rows import allow_nulls_statement
 from drkit.sources.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
@@ -104,7 +104,7 @@ class EntryAdapter:
         if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
             move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
             entry = replace(entry, definition=entry.definition + self._toc.encode(move))
-        entry = self._with_settings(for_newer_servers(entry), freeze=freeze)
+        entry = self._with_settings(for_other_releases(entry), freeze=freeze)
         return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
 
     def _with_settings(self, entry: TocEntry, *, freeze: bool) -> TocEntry:

@@ -1,0 +1,82 @@
+"""Lock the names in a dump's snapshot to their objects, within the room that the server's lock table has."""
+
+from __future__ import annotations
+
+from drkit.cluster.sql.sql_session import (
+    SqlSession,
+)
+
+_TABLES_PER_LOCK = 500
+_QUALIFIED_NAME = "format('%I.%I', n.nspname, c.relname)"
+_RELATIONS = """
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace
+ where c.relkind in ('r', 'S') and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
+   and (c.oid in (select unnest(extconfig) from pg_extension) or not exists (
+           select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e'))"""
+_READ_BY_QUERY = """
+   and (c.relkind = 'S' or c.oid in (select unnest(extconfig) from pg_extension))
+   and exists (select from pg_roles r, pg_database d where datname = current_database() and not rolsuper and r.oid in (
+           relowner, case pg_get_userbyid(nspowner) when 'pg_database_owner' then datdba else nspowner end)
+           and rolname <> session_user)"""
+"""The relations that pg_dump reads with a query, and that a role with fewer privileges can replace."""
+_IS_SAME = f"to_regclass({_QUALIFIED_NAME})::oid = c.oid"
+# Renaming a schema takes no lock, but it waits for a lock on the catalog row. A row that has changed since the snapshot
+# causes a serialization failure.
+_LOCK_SCHEMAS = """
+select 1 from pg_namespace n join pg_database d on d.datname = current_database()
+  join pg_roles r on r.oid = case pg_get_userbyid(nspowner) when 'pg_database_owner' then d.datdba else nspowner end
+ where not r.rolsuper and n.nspname !~ '^pg_' and n.oid in (select relnamespace from pg_class)
+   for share of n"""
+
+
+def can_lock_schemas(session: SqlSession) -> bool:
+    """Return whether the session is a superuser's on a primary."""
+    ((allowed,),) = session.execute("select current_setting('is_superuser')::bool and not pg_is_in_recovery()")
+    return bool(allowed)
+
+
+def has_room_for_locks(session: SqlSession) -> bool:
+    """Return whether drkit can lock every relation beside pg_dump (PostgreSQL, "Lock Management")."""
+    capacity = "current_setting('max_locks_per_transaction')::int8 * current_setting('max_connections')::int8"
+    ((has_room,),) = session.execute(f"select 2 * count(*) < {capacity} {_RELATIONS}")
+    return bool(has_room)
+
+
+def lock_names(session: SqlSession, *, schemas: bool, everything: bool) -> list[str]:
+    """Lock the dumped tables and sequences, and return the names that no longer refer to the snapshot's object.
+
+    pg_dump lists objects in the snapshot but reads them by name, and a name resolves to the newest object. It reads
+    sequences with a query. An owner who puts an indexed table in a sequence's place, by renaming the sequence or its
+    schema, would have the index's expressions evaluated with the privileges of the backup.
+
+    Args:
+        schemas: also lock the schemas that roles other than superusers can rename. See ``can_lock_schemas``.
+        everything: if false, lock only what allows that attack. Then call ``list_replaced_names`` once pg_dump has
+            locked the tables.
+    """
+    relations = _RELATIONS if everything else _RELATIONS + _READ_BY_QUERY
+    if schemas:
+        session.execute(_LOCK_SCHEMAS)
+    rows = session.execute(f"select {_QUALIFIED_NAME} {relations} and c.relkind = 'r'")
+    tables = [f"only {name}" for (name,) in rows]
+    for offset in range(0, len(tables), _TABLES_PER_LOCK):
+        session.execute(f"lock table {', '.join(tables[offset : offset + _TABLES_PER_LOCK])} in access share mode")
+    # LOCK refuses sequences. This function locks one by its OID until the transaction ends.
+    session.execute(
+        "select count(case when pg_relation_filenode(c.oid) is not null then pg_sequence_last_value(c.oid) end)"
+        f" {relations} and c.relkind = 'S'"
+    )
+    # A name that was swapped for the LOCK and swapped back would leave its object unlocked.
+    locked = "c.oid in (select relation from pg_locks where pid = pg_backend_pid())"
+    return _names_unless(session, f"{_IS_SAME} and {locked}", relations)
+
+
+def list_replaced_names(session: SqlSession) -> list[str]:
+    """Return the names that no longer refer to the snapshot's object, without locking any."""
+    return _names_unless(session, _IS_SAME, _RELATIONS)
+
+
+def _names_unless(session: SqlSession, condition: str, relations: str) -> list[str]:
+    rows = session.execute(f"select {_QUALIFIED_NAME}, {condition} {relations} order by 1")
+    return [name for name, holds in rows if not holds]
