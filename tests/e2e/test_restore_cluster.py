@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import time
 from collections.abc import Iterator
@@ -58,7 +59,7 @@ def assert_handed_over(lost_cluster: LostCluster) -> None:
     query = """select rolcreatedb, rolconfig, pg_has_role(oid, 'pg_monitor', 'member')
         from pg_roles where rolname = 'docfast'"""
     primary = ("-n", cluster["metadata"]["namespace"], cluster["status"]["currentPrimary"], "-c", "postgres")
-    role = lost_cluster.kubectl("exec", *primary, "--", "psql", "-U", "postgres", "-Atc", query)
+    role = lost_cluster.kubectl("exec", *primary, "--", "psql", "-U", "postgres", "-Atc", shlex.quote(query))
     assert role.out.strip() == "t|{statement_timeout=77s}|t"
     for obj in lost_cluster.items("deployments,cronjobs,clusters.postgresql.cnpg.io,poolers", "--show-managed-fields"):
         assert "drkit" not in {entry["manager"] for entry in obj["metadata"]["managedFields"]}, obj["metadata"]["name"]
