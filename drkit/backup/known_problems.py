@@ -9,6 +9,7 @@ from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
+from drkit.common.values import Timestamp, Value
 from drkit.vault.points.archive_names import slug
 
 _SHALLOW, _DEEP = "verification", "deep-verification"
@@ -48,4 +49,28 @@ def update_known_problems(
     record = known_problems(cluster)
     before = record.read()
     if (after := merge_known_problems(before, findings, at, deep=deep, point=point)) != before:
+        record.write(after)
+
+
+class FailedTrial(Value):
+    """When and why ``verify --deep`` could only read a source."""
+
+    at: Timestamp
+    message: str
+    hint: str
+
+
+def failed_trials(cluster: str) -> StateFile[dict[str, FailedTrial]]:
+    """Return the record of what this machine has read, but not restored."""
+    path = state.state_dir() / "verify" / f"{slug(cluster)}.unrestored.json"
+    return StateFile(path, dict[str, FailedTrial], default={})
+
+
+def update_failed_trials(cluster: str, tried: Mapping[str, Finding | None], at: datetime, *, of_all: bool) -> None:
+    """Record the outcomes of a deep verification. One of all sources replaces the record."""
+    record = failed_trials(cluster)
+    before = record.read()
+    after = {name: trial for name, trial in before.items() if not of_all and name not in tried}
+    after |= {name: FailedTrial(at=at, message=item.message, hint=item.hint) for name, item in tried.items() if item}
+    if after != before:
         record.write(after)

@@ -15,6 +15,7 @@ from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import (
+    CannotRestoreHere,
     DrkitError,
     NoRepository,
     NoSuchPoint,
@@ -31,8 +32,9 @@ from drkit.sources.kinds import kind_of
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.finding_log import FindingLog
 from drkit.steps.source_kind import VerifyCall
+from drkit.steps.trial_restore import is_unrestored, not_restored, try_restore
 from drkit.vault.points import archive_names, signing
-from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.catalog import Catalog, cache_comment, open_descriptor, read_catalog, read_descriptor_text
 from drkit.vault.points.descriptor import (
     CHECKSUMS,
@@ -69,7 +71,9 @@ class VerifyRun:
         self.access_errors: list[DrkitError] = []
         """The errors of vaults that could not be checked while others could."""
         self._tolerated_problems = 0
-        """The number of problems that do not prevent a complete restore of any point."""
+        """The number of problems that do not put the other sources of a point in doubt."""
+        self.tried: dict[str, Finding | None] = {}
+        """For each source or stream that was to be restored, why it was only read."""
         self._descriptors: dict[str, Descriptor | None] = {}
         self._from_vault = from_vault
         self._selected_vaults = [from_vault] if from_vault else list(site.vaults)
@@ -219,10 +223,12 @@ class VerifyRun:
 
     def verify_continuous(self, archive: ContinuousArchive, catalog: Catalog, *, deep: bool) -> None:
         """Verify what was archived between backups."""
+        before = len(self.findings.items)
         try:
             archive.verify(catalog, self.findings, self._clock.now(), deep=deep)
         except DrkitError as error:
             self.access_errors.append(error)
+        self.tried |= {item.subject: item for item in self.findings.items[before:] if is_unrestored(item)}
 
     def read_due(self, catalog: Catalog) -> dict[str, read_log.ReadCoverage]:
         """Read the archives that are due, and return the coverage of each reachable vault."""
@@ -336,10 +342,14 @@ class VerifyRun:
                 choice.source for choice in chosen if choice.point.id == point.id
             )
             if not unconfigured and len(self.findings.problems) == self._tolerated_problems and point.id in used:
-                self._store_verification(point, RESTORED, used[point.id], point.vaults)
+                restored = [copy for copy in used[point.id] if not self.tried[copy.name]]
+                if restored:
+                    self._store_verification(point, RESTORED, restored, point.vaults)
+                if restored != used[point.id]:
+                    self._store_verification(point, CHECKSUMS, used[point.id], point.vaults)
 
     def _restore(self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None) -> SourceEntry | None:
-        """Restore the first readable copy of a source, as ``drkit restore`` would. Return it unless it has findings."""
+        """Restore the first readable copy of a source, as ``drkit restore`` would. Return it unless it has problems."""
         copies = (
             copy
             for copy in descriptor.sources
@@ -347,7 +357,7 @@ class VerifyRun:
         )
         before = len(self.findings.problems)
         for copy in choice.point.usable(copies):
-            damaged_copies, label = len(self.findings.problems) - before, descriptor.label(copy)
+            label = descriptor.label(copy)
             with (
                 self._track_read(choice.point, copy, label) as found,
                 self._reporter.task(
@@ -363,10 +373,11 @@ class VerifyRun:
                     task=task,
                     api=api,
                 )
-                found.extend(kind_of(copy).verify(call))
+                found.extend(_restore_or_read(call))
             if self._intact.get(copy.location) is not False:
-                self._tolerated_problems += damaged_copies
-                return None if found else copy
+                self._tolerated_problems += len(self.findings.problems) - before
+                self.tried[copy.name] = next(filter(is_unrestored, found), None)
+                return copy if self._intact.get(copy.location) and all(map(is_unrestored, found)) else None
         return None
 
     def _store_verification(
@@ -384,7 +395,7 @@ class VerifyRun:
                 f"not recorded in the vault: {point.id} is partly pruned, and retention would expect all of it"
             )
             return
-        part = archive_names.routine_read_part(at) if level == READ else archive_names.verification_part(at)
+        part = archive_names.verification_part(at)
         name = archive_names.ArchiveName(archive_names.slug(self._config.cluster.name), point.id, part)
         comment = encode_verification(point.id, record, signer)
         report = json.dumps({**to_document(record), "checked": [item.subject for item in self.findings.items]})
@@ -397,3 +408,14 @@ class VerifyRun:
                 cache_comment(self._vaults[vault], stored.archive, comment)
             except DrkitError as error:
                 self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")
+
+
+def _restore_or_read(call: VerifyCall) -> list[Finding]:
+    """Restore a source. If that is not possible here, at least compare its checksum."""
+    if call.config.verify.skips_restore(call.entry.name):
+        found = [not_restored(CannotRestoreHere("verify.skip_restore lists it", "test its restore yourself"))]
+    else:
+        found = try_restore(partial(kind_of(call.entry).verify, call), call.config.stall_seconds(call.entry.size))
+    if any(map(is_unrestored, found)):
+        stream_archive(call.vault, call.entry, discard, call.task)
+    return found

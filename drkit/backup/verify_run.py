@@ -7,16 +7,17 @@ from dataclasses import dataclass
 
 from pydantic import Field, computed_field
 
-from drkit.backup.known_problems import update_known_problems
+from drkit.backup.known_problems import update_failed_trials, update_known_problems
 from drkit.backup.read_log import ReadCoverage
 from drkit.backup.verify_archives import VerifyRun
 from drkit.cluster.kube.api import KubeApi
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, NoSuchPoint
+from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed
 from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.sources.kinds import continuous_archives, expected_sources_if_any
+from drkit.steps.trial_restore import READ_NOT_RESTORED, is_unrestored
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.missing_archives import describe_unreadable_records
 from drkit.vault.points.point import Point
@@ -56,6 +57,21 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
     def failures(self) -> list[Finding]:
         return [finding for finding in self.findings if finding.is_failure]
 
+    @property
+    def error(self) -> DrkitError | None:
+        """What has kept the verification from completing, unless it has found damage."""
+        faults = [
+            PreflightFailed(f"{item.subject} was {READ_NOT_RESTORED}: {item.message}", item.hint)
+            for item in self.findings
+            if is_unrestored(item) and item.exit_code
+        ]
+        return None if self.failures else next(iter([*self.access_errors, *faults]), None)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def read_not_restored(self) -> dict[str, str]:
+        return {item.subject: f"{item.message} ({item.hint})" for item in self.findings if is_unrestored(item)}
+
     @computed_field  # type: ignore[prop-decorator]
     @property
     def verified(self) -> bool:
@@ -84,7 +100,7 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
 
     Raises:
         NoSuchPoint: there is nothing to verify.
-        DrkitError: the only vault is unreachable, or this machine cannot test a source.
+        DrkitError: the only vault is unreachable.
     """
     clock, deep, from_vault = SystemClock(), request.deep, request.from_vault
     for warning in describe_unreadable_records(site.vaults.values(), site.slug):
@@ -104,6 +120,8 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
     coverage = {} if point else run.read_due(catalog)
     findings = run.findings.items
     update_known_problems(site.config.cluster.name, findings, clock.now(), deep=deep, point=_scope(point, from_vault))
+    if deep:
+        update_failed_trials(site.config.cluster.name, run.tried, clock.now(), of_all=not (point or from_vault))
     return VerifyReport(deep=deep, findings=findings, coverage=coverage, access_errors=run.access_errors)
 
 

@@ -76,7 +76,7 @@ def verify(
     request = verify_run.VerifyRequest(point=point, deep=deep, from_vault=from_vault, api=_connect(api))
     with reporter() as progress:
         report = verify_run.verify(site, request, progress)
-    error = None if report.failures else next(iter(report.access_errors), None)
+    error = report.error
     code, next_step = _conclude(report)
     if as_json:
         show_json(to_document(report) | (error_as_json(error) if error else {}))
@@ -99,14 +99,17 @@ def _conclude(report: VerifyReport) -> tuple[int, str]:
 
 def _print_report(report: VerifyReport) -> None:
     shown, failures, left_out = report.checked, report.failures, report.refused
+    only_read = report.read_not_restored
     if len(shown) > _MAX_LISTED and not is_verbose():
-        shown = [item for item in shown if item.problems or item.subject in left_out]
+        shown = [item for item in shown if item.problems or item.subject in left_out or item.subject in only_read]
         print_line(f"ok    {len(report.checked) - len(shown)} checks; --verbose lists them")
     for item in shown:
-        refused = [f"a restore will leave out {text}" for text in left_out.get(item.subject, ())]
-        status = "WARN" if refused else "ok"
+        warnings = [f"a restore will leave out {text}" for text in left_out.get(item.subject, ())]
+        if item.subject in only_read:
+            warnings.append(f"read, not restored: {only_read[item.subject]}")
+        status = "WARN" if warnings else "ok"
         print_line(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
-        for text in (*item.problems, *refused):
+        for text in (*item.problems, *warnings):
             print_line(indent_lines(text, 6))
     for vault, coverage in report.coverage.items():
         print_line(
@@ -116,6 +119,8 @@ def _print_report(report: VerifyReport) -> None:
     summary = "all reachable archives are intact" if report.unreachable else "everything is intact"
     if unread:
         summary = f"no damage found; {unread} archives were not read yet, later runs read them"
+    if only_read:
+        summary = f"no damage found; sources read, not restored: {len(only_read)}"
     if left_out:
         summary = "no damage found, but a restore would be partial"
     print_line(summary if not failures else f"FAILED checks: {len(failures)}")

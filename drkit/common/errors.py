@@ -239,6 +239,10 @@ class LossNotAccepted(PreflightFailed):
         super().__init__("\n".join(losses), "\n".join(dict.fromkeys(hints)))
 
 
+class CannotRestoreHere(PreflightFailed):
+    """No machine can verify this source by a restore, so the verification itself has not failed."""
+
+
 class ClusterBusy(PreflightFailed):
     """Another drkit process is working on this cluster."""
 

@@ -11,7 +11,7 @@ from drkit.backup import read_log, recoverability
 from drkit.backup.escrow import export_bundle
 from drkit.backup.escrow.bundle import CONFIG
 from drkit.backup.escrow.collect_keys import collect_local_key_material
-from drkit.backup.known_problems import known_problems
+from drkit.backup.known_problems import failed_trials, known_problems
 from drkit.backup.recoverability import Recoverability, assess_recoverability
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.common import state
@@ -108,9 +108,14 @@ def gather_facts(
     catalog = replace(catalog, problems=(*responses.unreachable, *_missing_archive_errors(missing), *catalog.problems))
     catalog, newest = _read_newest_descriptor(catalog, vaults, verifier)
     status = assess_recoverability(config, catalog, now, newest)
+    trials = failed_trials(config.cluster.name).read()
+    skipped = frozenset(source.source for source in status.sources if config.verify.skips_restore(source.source))
+    verifications = [point.verified_except({*trials, *skipped}) for point in catalog.points]
     return StatusFacts(
         now=now,
         status=status,
+        failed_trials=trials,
+        restore_skipped=skipped,
         onsite_vaults=find_onsite_vaults(config, _newest_copies(catalog, status)),
         unused_vaults=config.unused_vaults,
         vaults=tuple(_with_storage_box(_vault_facts(name, config, responses, catalog, now), config) for name in vaults),
@@ -119,10 +124,10 @@ def gather_facts(
                 point.id,
                 point.created,
                 complete=point.complete or point.partly_pruned,
-                level=point.verified.level if point.verified else "",
-                at=point.verified.at if point.verified else None,
+                level=verified.level if verified else "",
+                at=verified.at if verified else None,
             )
-            for point in catalog.points
+            for point, verified in zip(catalog.points, verifications, strict=True)
         ),
         drills=tuple(map(DrillFacts.of, history.newest_verdicts(config.cluster.name).values())),
         restores=read_latest_restores(state.state_dir() / "reports", config.cluster.name),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
-from drkit.common.errors import NoSuchPoint, RestoreFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding, Severity
+from drkit.steps.trial_restore import DAMAGE, try_restore
 
 
 class FindingLog:
@@ -24,6 +24,13 @@ class FindingLog:
         intact = Finding(severity=Severity.OK, message="intact")
         self.items += [finding.replace(subject=subject) for finding in [*findings] or [intact]]
 
+    def add_trial(self, subject: str, restore: Callable[[], Iterable[str]], stall_seconds: float) -> None:
+        """Record the problems that a restore returns, or why it could not be tried: see ``try_restore``."""
+        try:
+            self.add(subject, try_restore(lambda: (Finding(message=text) for text in restore()), stall_seconds))
+        except DAMAGE as error:
+            self.add(subject, [Finding(message=error.message)])
+
     @contextmanager
     def collect(self, subject: str) -> Iterator[list[str]]:
         """Yield a list for the subject's problems and record it on exit.
@@ -34,6 +41,6 @@ class FindingLog:
         problems: list[str] = []
         try:
             yield problems
-        except (VerificationFailed, RestoreFailed, NoSuchPoint, WrongKey) as error:
+        except DAMAGE as error:
             problems.append(error.message)
         self.add(subject, (Finding(message=problem) for problem in problems))

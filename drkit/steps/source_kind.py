@@ -156,7 +156,8 @@ class SourceKind(Generic[D]):
 
         Raises:
             VerificationFailed: the archive is damaged.
-            PreflightFailed: this machine cannot test the source.
+            PreflightFailed: this machine cannot restore the source. Like any other error, it makes the source
+                "read, not restored": see ``trial_restore.py``.
         """
         stream_archive(call.vault, call.entry, discard, call.task)
         return ()

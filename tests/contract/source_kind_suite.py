@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Self
@@ -14,9 +16,12 @@ import pytest
 
 from drkit.backup.descriptor_budget import MAX_DETAILS_BYTES
 from drkit.backup.inspect_points import show_point
+from drkit.backup.verify_run import VerifyReport, VerifyRequest, verify
 from drkit.cli.restore_options import parse_taken
 from drkit.common import process
-from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed
+from drkit.common.config.command_section import VerifyConfig
+from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed, VerificationFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
 from drkit.common.watchdog import current_watchdog, is_watched
 from drkit.restore.restore_report import PlanPreview
@@ -25,6 +30,7 @@ from drkit.service.read_status import read_status
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.steps.source import Source
+from drkit.steps.source_kind import VerifyCall
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import KIND_NAMES, NEIGHBOR, EveryKind, every_kind
@@ -42,6 +48,16 @@ FAULTS = {
     "type": "its metadata is malformed",
 }
 """Each fault, and a part of the error that it causes."""
+
+
+VERIFY_FAULTS: dict[str, Exception | None] = {
+    "no progress": None,
+    "is not installed": PreflightFailed("its server is not installed", "install it"),
+    "No space left": VerificationFailed("cannot be restored: No space left on device"),
+    "Read-only": OSError(errno.EROFS, os.strerror(errno.EROFS)),
+    "ZeroDivisionError": ZeroDivisionError(),
+}
+"""A part of each reason for "read, not restored", and its cause. None is a program that hangs."""
 
 
 def shorten_deadline() -> None:
@@ -94,6 +110,30 @@ class FaultySource:
     def details(self) -> dict[str, Any]:
         hostile = {"huge": ["\1" * (MAX_DETAILS_BYTES // 6)], "text": ["\ud800"], "type": 7}
         return {**self._stream.details(), "warnings": hostile.get(self._fault, [])}
+
+
+def verify_deeply(world: EveryKind) -> tuple[VerifyReport, set[str], dict[str, Finding]]:
+    """Return the report, and from ``status`` the verified sources and the findings by subject."""
+    report = verify(world.site, VerifyRequest(point="latest", deep=True), PlainReporter())
+    status, _ = read_status(world.site, PlainReporter())
+    verified = {source.source for source in status.sources if source.verified_at}
+    return report, verified, {finding.subject: finding for finding in status.findings}
+
+
+@contextmanager
+def failing_verification(kind: str, name: str, fault: Exception | None) -> Iterator[None]:
+    healthy = KINDS[kind].verify
+
+    def verify_source(call: VerifyCall) -> object:
+        if call.entry.name == name:
+            if fault:
+                raise fault
+            hang()
+        return healthy(call)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(KINDS[kind], "verify", verify_source)
+        yield
 
 
 def preview(world: EveryKind, **options: Any) -> PlanPreview:
@@ -176,6 +216,39 @@ class SourceKindSuite:
         assert [name in item.what for item in report.partial] == [True]
 
     # Promise 2: verified means restored.
+
+    def test_source_is_safe_only_once_it_was_restored(self, world: EveryKind, name: str, kind: str) -> None:
+        world.back_up(world.sources(name, NEIGHBOR))
+        for reason, fault in VERIFY_FAULTS.items():
+            with failing_verification(kind, name, fault):
+                report, verified, findings = verify_deeply(world)
+            assert isinstance(report.error, PreflightFailed)
+            assert (report.failures, report.verified, verified) == ([], False, {NEIGHBOR})
+            assert f"{name} was read, not restored" in report.error.message
+            assert reason in report.error.message
+            risk = findings[f"deep-verification/{name}"]
+            assert (risk.severity, risk.message, risk.hint) == (Severity.ERROR, report.error.message, report.error.hint)
+        report, verified, findings = verify_deeply(world)
+        assert (report.verified, verified) == (True, {name, NEIGHBOR})
+        assert not [subject for subject in findings if "verification" in subject]
+
+    def test_backup_that_does_not_load_costs_only_itself(self, world: EveryKind, name: str, kind: str) -> None:
+        world.back_up(world.sources(name, NEIGHBOR))
+        with failing_verification(kind, name, VerificationFailed("rows are missing")):
+            report, verified, findings = verify_deeply(world)
+        assert ([failure.subject for failure in report.failures], verified) == ([name], {NEIGHBOR})
+        assert any(item.is_failure and f"{name}: rows are missing" in item.message for item in findings.values())
+
+    def test_skipped_restore_is_noted_and_never_called_verified(self, world: EveryKind, name: str) -> None:
+        world.site = replace(
+            world.site, config=world.site.config.model_copy(update={"verify": VerifyConfig(skip_restore=[name])})
+        )
+        world.back_up(world.sources(name, NEIGHBOR))
+        report, verified, findings = verify_deeply(world)
+        assert (report.error, list(report.read_not_restored), verified) == (None, [name], {NEIGHBOR})
+        assert [finding.severity for subject, finding in findings.items() if "verification" in subject] == [
+            Severity.NOTE
+        ]
 
     # Promises 4 and 5: no less than possible without asking, and all commands agree on that.
 

@@ -140,6 +140,8 @@ def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
     for name, vault in config.vaults.items():
         if not re.fullmatch(r"borg[-.\d]*", vault.remote_path or "borg"):
             yield f"vaults.{name}.remote_path", vault.remote_path
+    if config.verify.bin_dirs:
+        yield "verify.bin_dirs", [str(path) for path in config.verify.bin_dirs]
     programs = config.postgresql.model_dump(mode="json", include={"bin_dirs", "scratch_image"}, exclude_defaults=True)
     yield from ((f"postgresql.{key}", value) for key, value in programs.items())
     yield "drills.k3s_binary", config.drills.k3s_binary

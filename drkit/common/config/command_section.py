@@ -1,7 +1,9 @@
-"""The section ``command_sources`` of ``drkit.yaml``."""
+"""The sections ``command_sources`` and ``verify`` of ``drkit.yaml``."""
 
 from __future__ import annotations
 
+from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Self
 
 from pydantic import Field, model_validator
@@ -32,6 +34,14 @@ class CommandSourceConfig(Model):
     """The name of built-in dump and restore commands, such as ``mariadb`` or ``sqlite``, instead of ``commands``."""
     path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
     """The SQLite file in the container."""
+    user: str | None = Field(default=None, pattern=r"^[^\x00\n]+$")
+    """The account on the database server, if it is not the administrator that the image creates."""
+    password_env: str | None = Field(default=None, pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")
+    """The container's variable that holds the password, if drkit does not find it."""
+    password_file: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
+    """The file in the container that holds the password."""
+    port: int | None = Field(default=None, ge=1, le=65535)
+    """The server's port, if drkit does not find it."""
     commands: CustomCommands | None = None
     vaults: VaultNames = [CLUSTER]
     """The vaults that each store a copy of the dump."""
@@ -52,3 +62,15 @@ class CommandSourceConfig(Model):
     def source(self) -> str:
         """The name in recovery points."""
         return f"command/{self.workload}" + (f"/{self.name}" if self.name else "")
+
+
+class VerifyConfig(Model):
+    """Settings for ``drkit verify --deep``."""
+
+    bin_dirs: list[Path] = []
+    """Further directories to search for the servers and clients of MariaDB, MySQL, MongoDB, Redis and Valkey."""
+    skip_restore: list[str] = []
+    """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
+
+    def skips_restore(self, source: str) -> bool:
+        return any(fnmatchcase(source, pattern) for pattern in self.skip_restore)

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
-from drkit.common.config.command_section import CommandSourceConfig
+from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patches
 from drkit.common.config.sections import (
@@ -69,6 +69,7 @@ class Config(Model):
     staging: Path | None = None
     """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
+    verify: VerifyConfig = VerifyConfig()
     patches: Patches = []
     """Changes to objects and charts that ``drkit harden`` maintains and a restore reapplies."""
     health: list[HealthUrl] = []

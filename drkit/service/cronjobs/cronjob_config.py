@@ -62,6 +62,8 @@ def pod_config(config: Config, job: CronJobSpec) -> tuple[dict[str, Any], Mappin
         document["trusted_keys"] = list(config.trusted_keys)
     if databases:
         document["databases"] = [_database(_with_vault_suffix(database, suffix), secret) for database in databases]
+    if config.verify.skip_restore:
+        document["verify"] = {"skip_restore": list(config.verify.skip_restore)}
     if config.fingerprints != "rows":
         document["fingerprints"] = config.fingerprints
     if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS:

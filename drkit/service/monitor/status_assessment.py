@@ -34,6 +34,7 @@ from drkit.service.monitor.cluster_status import (
     LastVerification,
 )
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
+from drkit.steps.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import RESTORED
 
@@ -227,10 +228,29 @@ def _verification_age_limit(facts: StatusFacts) -> float:
     return max_age(interval, DEEP_VERIFY_SECONDS)
 
 
+def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
+    """Return a finding for each source that was only read, unless another machine has restored it since."""
+    sources, findings = {source.source: source for source in facts.status.sources}, {}
+    for name, trial in facts.failed_trials.items():
+        source = sources.get(name)
+        if not (source and (source.removed or (source.verified_at and source.verified_at > trial.at))):
+            text = f"{name} was {READ_NOT_RESTORED}: {trial.message}"
+            findings[name] = _risk(f"deep-verification/{name}", text, trial.hint)
+    for name in sorted(facts.restore_skipped):
+        text = f"{name} is {READ_NOT_RESTORED}: verify.skip_restore lists it"
+        findings[name] = _note(f"deep-verification/{name}", text, "test its restore yourself")
+    return findings
+
+
 def _check_deep_verification(
     facts: StatusFacts, deep: LastVerification | None, sources: Iterable[AssessedSource]
 ) -> Iterator[Finding]:
     if not facts.points:
+        return
+    only_read = _find_unrestored(facts)
+    yield from only_read.values()
+    sources = [source for source in sources if source.source not in only_read]
+    if only_read and not sources:
         return
     limit = _verification_age_limit(facts)
     if deep is None:

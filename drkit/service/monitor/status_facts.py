@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from typing import Self
 
+from drkit.backup.known_problems import FailedTrial
 from drkit.backup.read_log import ReadCoverage
 from drkit.backup.recoverability import Recoverability
 from drkit.common.findings import Finding
@@ -193,6 +194,8 @@ class StatusFacts:
         jobs: empty if no scheduler has run on this machine.
         escrow: None if the bundle was not checked.
         deep_verify_interval: the longest configured interval between deep verifications, in seconds.
+        failed_trials: the sources and streams that this machine has read, but could not restore.
+        restore_skipped: the sources under ``verify.skip_restore``.
         verification_failures: messages of unresolved verification failures on this machine, by key.
         shrinkage: each unaccepted loss, with the id of the point that reports it.
         scheduler: None if the scheduler was not checked.
@@ -211,6 +214,8 @@ class StatusFacts:
     escrow: EscrowFacts | None = None
     deep_verify_interval: float | None = None
     verification_failures: Mapping[str, str] = field(default_factory=dict)
+    failed_trials: Mapping[str, FailedTrial] = field(default_factory=dict)
+    restore_skipped: frozenset[str] = frozenset()
     shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
     scheduler: SchedulerFacts | None = None
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)

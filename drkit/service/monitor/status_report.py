@@ -105,7 +105,7 @@ def _sources_table(status: ClusterStatus) -> StatusTable:
 
 
 def _format_source_verification(status: ClusterStatus, source: AssessedSource) -> str:
-    """Name the method, because ``verify --deep`` loads only PostgreSQL's dumps into a server."""
+    """Name the method, because ``verify --deep`` loads only dumps into a server."""
     ago = _ago(status, source.verified_at)
     if source.verified_at is None:
         return ago

@@ -85,6 +85,8 @@ def _summarize_verify(document: Mapping[str, Any]) -> str:
         return f"{len(failures)} of {len(items)} failed; {'; '.join(failures)}"
     if refused := document.get("refused"):
         return "; ".join(f"{subject}: a restore will leave out {objects[0]}" for subject, objects in refused.items())
+    if only_read := document.get("read_not_restored"):
+        return f"{len(items)} checked; read, not restored: {', '.join(only_read)}"
     return f"{len(items)} checked, all passed"
 
 

@@ -79,8 +79,8 @@ def point_time(point: str) -> datetime | None:
 
 
 def verification_part(at: datetime) -> str:
-    """Return the name part of a verification record."""
-    return f"{VERIFIED}{at.strftime(_TIME)}"
+    """Return a unique name part for a verification record, which may follow another within a second."""
+    return f"{VERIFIED}{new_point_id(at)}"
 
 
 def acceptance_name(cluster: str, at: datetime) -> str:
@@ -91,8 +91,3 @@ def acceptance_name(cluster: str, at: datetime) -> str:
 def is_acceptance(cluster: str, name: str) -> bool:
     """Return whether an archive is a record of accepted shrinkage."""
     return re.fullmatch(rf"{re.escape(cluster)}\.{ACCEPTED}{_POINT}", name) is not None
-
-
-def routine_read_part(at: datetime) -> str:
-    """Return a unique part for the record of a routine read, which may follow a verification within a second."""
-    return f"{VERIFIED}{new_point_id(at)}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TypeVar
@@ -127,7 +127,11 @@ class Point:
     @property
     def verified(self) -> Verification | None:
         """The highest level at which all complete sources were verified, with the oldest of their times."""
-        complete = {source.name for source in self.complete_sources}
+        return self.verified_except(())
+
+    def verified_except(self, names: Collection[str]) -> Verification | None:
+        """Return ``verified`` for the other sources."""
+        complete = {source.name for source in self.complete_sources if source.name not in names}
         for level in (RESTORED, CHECKSUMS):
             times = self.verification_times(level)
             if times and complete <= times.keys():

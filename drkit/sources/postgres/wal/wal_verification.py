@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import pairwise
 
 from drkit.cluster.sql.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
@@ -76,9 +77,14 @@ def verify_archive(archive: WalArchive, catalog: Catalog, findings: FindingLog, 
                     _verify_checksum(archive, record)
         windows = wal_archive.recovery_windows(records)
         if deep and windows:
-            with findings.collect(f"point-in-time recovery of {stream}") as problems:
-                problems.extend(verify_time(archive, windows, choose_time(windows)))
-                problems.extend(_verify_random_dump(archive, catalog, windows))
+            seconds = archive.config.stall_seconds(max(record.size for record in records))
+            findings.add_trial(
+                f"point-in-time recovery of {stream}", partial(_recover, archive, catalog, windows), seconds
+            )
+
+
+def _recover(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
+    return [*verify_time(archive, windows, choose_time(windows)), *_verify_random_dump(archive, catalog, windows)]
 
 
 def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
