@@ -113,12 +113,13 @@ def _count(database: sqlite3.Connection) -> dict[str, int]:
         if name.upper() not in {"BINARY", "NOCASE", "RTRIM"}:
             database.create_collation(name, lambda *_: -1)
     try:
+        # A row that violates a constraint is data, not damage. The pages are checked before the rows.
         (verdict,) = database.execute("PRAGMA quick_check(1)").fetchone()
     except sqlite3.OperationalError as error:
         if not re.search("no such|unknown function|unsafe use", str(error)):
             raise
         verdict = "ok"  # the schema needs the application's own functions; counting still walks every table
-    if verdict != "ok":
+    if not re.match(r"ok$|CHECK constraint failed|[\w-]+ value in ", verdict):
         raise sqlite3.DatabaseError(verdict)
     counts = {}
     for (name,) in tables:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import getpass
 import io
 import json
 import shutil
-import socket
 import sqlite3
-import struct
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,17 +18,20 @@ from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.sources.commands.dump_readers import count_records
 from drkit.sources.commands.presets import find_preset
 from drkit.vault.points.descriptor import SourceEntry
-from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
+from drkit_lab.packages import ensure_conda_environment
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.database_servers import (
+    PASSWORD,
+    mongo_server,
+    server,
+    sql_server,
+    use_programs,
+)
 from tests.support.restore.step_runner import MANIFESTS
+from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
-PASSWORD = """p'a"s $w#rd"""
-MARIADB = (
-    *("mariadb-server-core", "mariadb-server", "mariadb-client-core", "mariadb-client"),
-    *("liburing2", "libpmem1", "libndctl6", "libdaxctl1", "libnuma1", "libkmod2", "libncurses6", "libedit2", "libaio1"),
-)
 FILE_TOOLS = ("sleep", "mkfifo", "chmod", "mv", "sync", "sed")
 REVERTED = "the previous data is in place"
 SHOP = r"""
@@ -55,23 +54,6 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
         yield running
 
 
-@contextmanager
-def server(pod: CommandPod, ready: str, *argv: str) -> Iterator[Path]:
-    """Run a server until the block ends, then kill it. Yield its log."""
-    log = pod.scratch / "server.log"
-    with log.open("wb") as output, subprocess.Popen(argv, env=pod.env, stdout=output, stderr=output) as child:
-        try:
-            until(lambda: ready in log.read_text() or child.poll() is not None, 300, 0.1)
-            assert child.poll() is None, log.read_text()
-            yield log
-        finally:
-            child.kill()
-
-
-def use_programs(pod: CommandPod, prefix: Path) -> None:
-    pod.env["PATH"] = f"{prefix}/bin:{prefix}/sbin:/usr/bin:/bin"
-
-
 def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
     with pod.vault.open("archive") as reader:
         dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
@@ -84,30 +66,6 @@ def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
     (reason,) = pod.restore(entry.replace(details={**entry.details, "counts": counts}))
     assert "shop.lost has none of 1" in reason
     assert reason.endswith(REVERTED), reason
-
-
-@contextmanager
-def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
-    options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
-    if preset == "mysql":
-        use_programs(pod, ensure_conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
-        pod.run("mysqld", *options, "--initialize-insecure")
-        options += ["--mysqlx=OFF", "--gtid-mode=ON", "--enforce-gtid-consistency"]
-    else:
-        if debian_mirror() is None:
-            pytest.skip("MariaDB comes from Debian")
-        root = ensure_debian_files("mariadb-10.11", MARIADB, "bookworm")
-        use_programs(pod, root / "usr")
-        pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
-        options.append(f"--basedir={root}/usr")
-        pod.run("mariadb-install-db", *options, "--auth-root-authentication-method=normal", "--skip-test-db")
-    pod.env["MYSQL_UNIX_PORT"] = str(pod.scratch / "s")
-    with server(
-        pod, "ready for connections", f"{preset}d", *options, "--bind-address=127.0.0.1", f"--port={free_port()}"
-    ):
-        quoted = PASSWORD.replace("'", "''")
-        pod.run(preset, "-uroot", stdin=f"ALTER USER root@localhost IDENTIFIED BY '{quoted}'")
-        yield
 
 
 @pytest.mark.parametrize("preset", ["mariadb", "mysql"])
@@ -123,6 +81,7 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
         pod.env[f"{preset.upper()}_ROOT_PASSWORD_FILE"] = str(tmp_path / "password")
         entry = pod.back_up(preset=preset)
     assert entry.details["counts"] == {"my shop.orders": 3, "my shop.log (1)": 0}
+    assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mysql")
     with sql_server(pod, preset, tmp_path / "new"):
         for _ in range(2):
@@ -158,16 +117,8 @@ def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: 
         assert sql(state) == before
 
         sql(f"{require_keys} = ON")  # now the server would refuse one of its own tables
-        assert "cannot save the live data" in pod.restore(entry)[0]
+        fail_verification(pod, entry)
         assert sql(state) == before
-
-        sql("ALTER TABLE `my shop`.`log (1)` ADD PRIMARY KEY (id)")
-        (reason,) = pod.restore(entry)
-        assert ("ERROR 3750" if preset == "mysql" else "ERROR 1173") in reason
-        assert REVERTED in reason
-        assert sql(state) == before
-
-        sql(f"{require_keys} = OFF")
         assert not pod.restore(entry)
         assert sql("CALL `my shop`.total()") == "3"
     assert not list(tmp_path.rglob("drkit-saved*"))
@@ -178,15 +129,16 @@ def test_hardened_redis_keeps_its_data(pod: CommandPod, tmp_path: Path, disabled
     use_programs(pod, ensure_conda_environment("redis-7.4", ["redis-server 7.4.*"]))
     port = pod.env["REDIS_PORT_NUMBER"] = str(free_port())
     options = ["--bind", "127.0.0.1", "--port", port, "--dir", str(tmp_path), "--repl-diskless-sync-delay", "0"]
+    options += ["--rename-command", "FLUSHALL", ""]
     with server(pod, "Ready to", "redis-server", *options, "--masterauth", "other", "--rename-command", disabled, ""):
         pod.run("redis-cli", "-p", port, "set", "a", "1")
         entry = pod.back_up(preset="redis")
         pod.run("redis-cli", "-p", port, "set", "a", "10")
-        if disabled == "CONFIG":
-            fail_verification(pod, entry)
-        else:
-            assert "unknown command" in pod.restore(entry)[0]
+        fail_verification(pod, entry)
         assert pod.run("redis-cli", "-p", port, "incr", "a") == "11"
+        pod.run("redis-cli", "-p", port, "set", "stale", "1")
+        assert not pod.restore(entry)
+        assert pod.run("redis-cli", "-p", port, stdin="incr a\nexists stale").split() == ["2", "0"]
     assert not list(tmp_path.rglob("drkit-saved*"))
 
 
@@ -202,6 +154,7 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
         pod.run(*cli, stdin="set a 1\nset session x ex 86400\nselect 3\nrpush queue x y\n")
         entry = pod.back_up(preset=preset)
     assert entry.details["counts"] == {"db0": 1, "db3": 1}
+    assert pod.verify(entry) == ContentReport()
     start += ["--appendonly", "yes", *(["--masterauth", PASSWORD] if preset == "redis" else [])]
     with server(pod, *start):
         pod.run(*cli, "set", "stale", "1")
@@ -221,55 +174,6 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     assert not pod.warnings
 
 
-def bson(document: dict[str, object]) -> bytes:
-    """Encode strings, lists and documents: the packages have no MongoDB shell."""
-    body = b""
-    for key, value in document.items():
-        if isinstance(value, str):
-            body += b"\2%b\0%b%b\0" % (key.encode(), struct.pack("<i", len(value) + 1), value.encode())
-        elif isinstance(value, list):
-            body += b"\4%b\0%b" % (key.encode(), bson({str(index): item for index, item in enumerate(value)}))
-        else:
-            assert isinstance(value, dict)
-            body += b"\3%b\0%b" % (key.encode(), bson(value))
-    return struct.pack("<i", len(body) + 5) + body + b"\0"
-
-
-def mongo_command(port: int, **command: object) -> bool:
-    document = bson({**command, "$db": "admin"})
-    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as reply:
-        connection.sendall(struct.pack("<5ib", len(document) + 21, 1, 0, 2013, 0, 0) + document)  # OP_MSG
-        return b"\1ok\0" + struct.pack("<d", 1) in reply.read(int.from_bytes(reply.read(4), "little") - 4)
-
-
-@contextmanager
-def mongo_server(pod: CommandPod, data: Path, *, replica_set: bool) -> Iterator[list[str]]:
-    use_programs(pod, ensure_conda_environment("mongodb-8.0", ["mongodb 8.0.*", "mongo-tools 100.13.*"]))
-    port = free_port()
-    pod.env |= {
-        "MONGO_INITDB_ROOT_USERNAME": "admin",
-        "MONGO_INITDB_ROOT_PASSWORD": PASSWORD,
-        "MONGODB_PORT_NUMBER": str(port),
-    }
-    data.mkdir()
-    (data / "key").touch(0o600)
-    (data / "key").write_text("sharedkey")
-    options = ["--replSet=rs", f"--keyFile={data}/key"] if replica_set else ["--auth"]
-    with server(
-        pod, "Waiting for connections", "mongod", f"--dbpath={data}", f"--port={port}", "--nounixsocket", *options
-    ):
-        assert not replica_set or mongo_command(port, replSetInitiate={})
-        until(lambda: mongo_command(port, createUser="admin", pwd=PASSWORD, roles=["root"]), every=0.2)
-        yield [
-            f"--host=127.0.0.1:{port}",
-            "-uadmin",
-            f"--password={PASSWORD}",
-            "--authenticationDatabase=admin",
-            "-dshop",
-            "-corders",
-        ]
-
-
 @pytest.mark.parametrize("replica_set", [False, True])
 def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
     with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:
@@ -279,6 +183,7 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
         entry = pod.back_up(preset="mongodb")
     assert entry.details["counts"] == {"shop.orders": 500, "shop.fs.files": 1, "shop.fs.chunks": 1}
     assert entry.details["oplog"] == replica_set
+    assert pod.verify(entry) == ContentReport()
     assert_truncation_is_detected(pod, "mongodb")
     with mongo_server(pod, tmp_path / "new", replica_set=replica_set) as login:
         for _ in range(2):
@@ -320,6 +225,7 @@ def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Pat
             writer.join()
         counts = entry.details["counts"]
         assert counts["a"] == counts["b"] >= 100
+        assert pod.verify(entry) == ContentReport()
         assert_truncation_is_detected(pod, "sqlite")
         app.executescript("DROP TABLE a")
         fail_verification(pod, entry)

@@ -105,7 +105,7 @@ def remove_orphaned_containers(docker: DockerCli, parent: Path) -> None:
     """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
     result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
     for name in result.stdout.decode().split():
-        if not (parent / name).exists():
+        if not (parent / name.partition(".")[0]).exists():
             docker.run("rm", "--force", "--volumes", name)
 
 

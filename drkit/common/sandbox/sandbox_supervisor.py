@@ -66,9 +66,10 @@ _ALLOWED_SYSCALLS = """
     signalfd4 restart_syscall pause alarm getitimer setitimer nanosleep clock_nanosleep clock_gettime clock_getres
     gettimeofday time poll ppoll select pselect6 epoll_create1 epoll_ctl epoll_wait epoll_pwait eventfd2
     bind listen accept accept4 shutdown getsockname getpeername getsockopt setsockopt sendto sendmsg recvfrom recvmsg
+    flock epoll_create timerfd_create timerfd_settime timer_create timer_settime timer_delete mincore mlock munlock
 """
-_IGNORED_SYSCALLS = "setsid setpgid chmod fchmod fchmodat truncate"
-"""These report success and do nothing: PostgreSQL calls them, but works without their effect.
+_IGNORED_SYSCALLS = "setsid setpgid chmod fchmod fchmodat truncate chown fchown fchownat utime utimensat"
+"""These report success and do nothing: the servers call them, but work without their effect.
 
 The first two would leave the supervisor's process group. The others would change files that Landlock does not protect
 from them (``truncate``: before Linux 6.2).
@@ -125,6 +126,8 @@ def _supervise(child: int) -> int:
 def _execute(policy: SandboxPolicy, argv: list[str], protected: tuple[int, ...]) -> NoReturn:
     os.setpgid(0, 0)
     os.chdir("/")
+    with suppress(OSError), open("/proc/self/oom_score_adj", "wb") as score:  # noqa: PTH123 - pathlib is slow to import
+        score.write(b"1000")  # if a dump is too large for the memory, the kernel kills its server and nothing else
     for number in (signal.SIGINT, signal.SIGPIPE):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
@@ -206,7 +209,7 @@ def _syscall(number: int, *arguments: object) -> int:
 
 
 def allow_list(*, connect: bool) -> SeccompFilter:
-    """Return the filter for PostgreSQL's programs; only clients get ``connect``."""
+    """Return the filter for a database's programs; only clients get ``connect``."""
     rules = SeccompFilter(ERRNO | errno.ENOSYS)
     for call in _ALLOWED_SYSCALLS.split():
         rules.add(ALLOW, call)

@@ -22,7 +22,6 @@ ROOM_HINT = "free disk space and memory on this machine, or set staging or TMPDI
 _SHORTAGE = re.compile(
     r"No space left on device|Disk quota exceeded|File too large|[Dd]isk (?:is )?full|Too many open files"
     r"|[Oo]ut [Oo]f (?:shared )?[Mm]emory|Cannot allocate memory|terminated by signal 9"
-    r"|error while loading shared libraries"
 )
 _SYSTEM_TEMPORARY = ("/var/tmp", "/tmp")  # noqa: S108 - a workspace in it is private
 """The second one is often in memory."""
@@ -77,10 +76,15 @@ def scratch_workspace(parent: Path) -> Iterator[Path]:
         except (DrkitError, OSError) as error:
             if isinstance(error, PreflightFailed) or getattr(error, "unreadable", None):
                 raise
-            require_room(parent)
-            if shortage := find_shortage(f"{error}\n{read_log_end(root / LOG)}"):
-                raise PreflightFailed(f"the scratch server in {parent} failed: {shortage}", ROOM_HINT) from error
+            require_no_shortage(root, str(error))
             raise
+
+
+def require_no_shortage(root: Path, message: str = "") -> None:
+    """Raise ``PreflightFailed`` if the disk, the log or a message shows that a scratch server has run out of room."""
+    require_room(root.parent)
+    if shortage := find_shortage(f"{message}\n{read_log_end(root / LOG)}"):
+        raise PreflightFailed(f"the scratch server in {root.parent} failed: {shortage}", ROOM_HINT)
 
 
 def read_log_end(log: Path) -> str:

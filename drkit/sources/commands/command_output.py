@@ -11,6 +11,7 @@ _OWN_PREFIX = "drkit: "
 _KNOWN_PHRASES = (
     SYSTEM_ERRORS,
     r"not found|syntax error|Killed|timed out|timeout|out of memory|Authentication failed",
+    r"error while loading shared libraries|disk is full",
     # PostgreSQL
     r"does not exist|no password supplied|server version mismatch|must be owner|too many clients|depend on it",
     # MariaDB and MySQL

@@ -9,13 +9,16 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, list_if_served
-from drkit.common.config.command_section import CommandSourceConfig
-from drkit.common.errors import SourceFailed
+from drkit.common.check_runner import warning
+from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
+from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.findings import Finding
 from drkit.common.streams import FilteredStream
 from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import PRESETS
+from drkit.sources.commands.scratch_programs import find_programs
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.steps.source import SourceStream
 
@@ -43,13 +46,7 @@ class CommandSource:
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
         pod = find_workload_pod(self.api, self.entry)
-        facts = CommandDetails(
-            entry=self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
-            image=pod.container["image"],
-            claims=pod.claims(),
-            services=self._services(pod.pod),
-            unit=pod.preset.unit,
-        )
+        facts = pod.describe().replace(services=self._services(pod.pod))
         room = pod.free_bytes()
         with pod.dump() as stream:
             yield _DumpStream(stream, facts, self.name, room)
@@ -90,13 +87,19 @@ class _DumpStream:
         has_oplog = self.facts.settings.preset == "mongodb" and counts.pop(OPLOG, None) is not None
         details = self.facts.replace(counts=counts, oplog=has_oplog)
         if self.room is not None and self.stream.details()["bytes"] > self.room:
-            warning = f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"
-            details = details.replace(warnings=[warning])
+            text = f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"
+            details = details.replace(warnings=[*details.warnings, text])
         return details.document()
 
 
-def check_command(entry: CommandSourceConfig, api: KubeClient) -> str:
+def check_command(entry: CommandSourceConfig, api: KubeClient, verify: VerifyConfig) -> str | Finding:
     """Test the programs and the login for ``drkit check``, and return where they run."""
     pod = find_workload_pod(api, entry)
     pod.probe()
-    return f"container {pod.container['name']} of pod {fields.name(pod.pod)}"
+    place = f"container {pod.container['name']} of pod {fields.name(pod.pod)}"
+    if entry.preset and not verify.skips_restore(entry.source):
+        try:
+            find_programs(pod.describe(), verify.bin_dirs, None)
+        except PreflightFailed as error:
+            return warning(f"{place}; verify --deep cannot restore its dump: {error.message}", error.hint)
+    return place

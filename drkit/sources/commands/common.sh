@@ -2,6 +2,9 @@
 # probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
 # replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
 # By default, save is backup and revert is restore.
+# A server's preset defines log_in, which runs first, and serve, which runs a scratch server on $scratch_socket.
+# describe prints the lines "server PROGRAM VERSION", "module PATH" and "warning TEXT" before a backup.
+# restore calls warn, and refuse for each item that it had to leave out.
 set -ef
 work=
 undo() { :; }
@@ -12,7 +15,7 @@ exit_on_signals() { trap 'trap "" TERM; exit 143' TERM PIPE URG; }
 exit_on_signals
 
 # drkit shows only the lines of stderr that start with "drkit: ". They must not quote the output of a client.
-fail() { printf 'drkit: %s\n' "$1" >&2; clean_up; exit 1; }
+fail() { printf 'drkit: %s\n' "$1" >&2; clean_up; exit "${2:-1}"; }
 
 # Create the temporary directory $work.
 # /dev/shm is small, but writable even if the root file system is read-only.
@@ -29,17 +32,13 @@ room() { scratch; df -Pk "$work"; }
 # Print the path of the first program that is installed.
 first_program() {
     for name; do command -v "$name" && return; done
-    fail "the container has none of these programs: $*"
+    fail "the container has none of these programs: $*" 127
 }
 
-# Print the first variable that is set, directly or as NAME_FILE.
-first_variable() {
-    for name; do
-        eval "value=\$$name file=\$${name}_FILE"
-        if [ "$value" ]; then printf %s "$value"; return; fi
-        if [ "$file" ]; then cat "$file"; return; fi
-    done
-}
+warn() { printf 'warning %s\n' "$1" >&3; }
+refuse() { printf 'refused %s\n' "$1" >&3; }
+
+test_restore() { printf '%s\n' "$(describe)"; exec 3>&1 >&2; scratch; restore_in_scratch "$@"; }
 
 # The defaults run the user's own commands.
 probe() { first_program "$1" >/dev/null; }
@@ -47,3 +46,7 @@ backup() { "$@" </dev/null; }
 restore() { "$@" <"$dump" 3>&- 9>&-; }
 save() { backup_live; }
 revert() { restore "$@"; }
+log_in() { :; }
+describe() { :; }
+saved_nothing() { false; }
+restore_in_scratch() { restore "$@"; }

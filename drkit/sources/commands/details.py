@@ -12,7 +12,7 @@ class CommandDetails(Details):
     """The details of a command's dump."""
 
     shown = (
-        *("image", "claims", "services", "unit", "counts", "oplog"),
+        *("image", "claims", "services", "unit", "counts", "oplog", "server", "series"),
         *("entry.workload", "entry.name", "entry.container", "entry.preset", "entry.path"),
     )
 
@@ -25,6 +25,20 @@ class CommandDetails(Details):
     counts: dict[str, int] = {}
     """The number of records by table."""
     oplog: bool = False
+    server: str = ""
+    """The server's program, such as ``mariadbd``."""
+    series: str = ""
+    """The first two parts of its version."""
+    modules: list[str] = []
+    """The paths of the modules that Redis has loaded."""
+
+    @property
+    def load_arguments(self) -> list[str]:
+        """The arguments of ``restore`` and ``serve`` in a server's script."""
+        if self.entry.get("preset") != "mongodb":
+            return self.modules
+        databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in self.counts})
+        return ["--oplogReplay", *databases] if self.oplog else databases
 
     @property
     def settings(self) -> CommandSourceConfig:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
@@ -18,12 +18,13 @@ DumpFormat = Callable[[io.BufferedReader], dict[str, int]]
 
 OPLOG = ".oplog"
 """The collection of a MongoDB archive that holds the writes from the time of the dump."""
+END_OF_BLOCK = b"\xff\xff\xff\xff"
 _BLOCK = 1024 * 1024
 _MAX_TABLES, _MAX_NAME = 20_000, 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
 _IDENTIFIER = rb"`(?:[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
-_NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
+NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
 
 
 class _RawReader(io.RawIOBase):
@@ -37,6 +38,26 @@ class _RawReader(io.RawIOBase):
         block = self._source.read(len(buffer))
         buffer[: len(block)] = block
         return len(block)
+
+
+class RewrittenDump:
+    """A reader for the parts that ``rewrite`` yields for a dump."""
+
+    def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
+        self._source, self._pending = source, bytearray()
+        self._parts = rewrite(io.BufferedReader(_RawReader(source), _BLOCK))
+
+    def read(self, size: int) -> bytes:
+        try:
+            while len(self._pending) < size and (part := next(self._parts, b"")):
+                self._pending += part
+        except VerificationFailed:
+            while self._source.read(_BLOCK):  # see count_records
+                pass
+            raise
+        block = bytes(self._pending[:size])
+        del self._pending[:size]
+        return block
 
 
 def count_records(read: DumpFormat, source: TarInput) -> dict[str, int]:
@@ -102,28 +123,28 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
     """Read a prelude, then blocks of documents (github.com/mongodb/mongo-tools, common/archive/spec.md)."""
     if dump.read(4) != b"\x6d\xe2\x99\x81":
         raise VerificationFailed("not a mongodump archive")
-    while _next_document(dump):
+    while next_document(dump):
         pass
     counts: dict[str, int] = {}
     finished = set()
     while dump.peek(1):
-        header = _NAMESPACE.match(_next_document(dump))
+        header = NAMESPACE.match(next_document(dump))
         if header is None:
             raise VerificationFailed("the mongodump archive has an invalid block")
         collection = _add_table(counts, header[1] + b"." + header[2])
         if header[3] == b"\1":
             finished.add(collection)
-        while _next_document(dump):
+        while next_document(dump):
             counts[collection] += 1
     if not counts or finished != counts.keys():
         raise VerificationFailed("the mongodump archive is truncated")
     return {name: count for name, count in counts.items() if not name.startswith(("admin.system.", "config."))}
 
 
-def _next_document(dump: io.BufferedReader) -> bytes:
+def next_document(dump: io.BufferedReader) -> bytes:
     """Return a BSON document without its length, or no bytes at the end of a block."""
     prefix = dump.read(4)
-    if prefix == b"\xff\xff\xff\xff":
+    if prefix == END_OF_BLOCK:
         return b""
     size = int.from_bytes(prefix, "little") - 4
     if not 0 < size <= _MAX_DOCUMENT_BYTES or len(document := dump.read(size)) != size:

@@ -8,10 +8,11 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
 from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import PrerequisiteRefused, SourceFailed
-from drkit.common.text_format import join_truncated, printable
+from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.sources.commands.details import CommandDetails
+from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import resume_patch
@@ -22,7 +23,6 @@ from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.vault.points.archive_reader import stream_archive
-from drkit.vault.points.descriptor import SourceEntry
 
 _WORKLOADS = ("deployments", "statefulsets", "daemonsets")
 _START_SECONDS = 600.0
@@ -82,10 +82,12 @@ class LoadDump(Step):
             size=source.size,
             details=CommandDetails.of(source),
             save=save,
-        ) as warnings:
-            for warning in warnings:
-                call.warn(f"{source.name}: {printable(warning)}")
-            result = _compare_counts(pod, call, source, retry=retry, allow_partial=save != "required")
+        ) as report:
+            for warning in report.texts("warning"):
+                call.warn(f"{source.name}: {warning}")
+            # A partial result never replaces live records unless the user has accepted that.
+            allow_partial = save != "required" or report.texts("saved") == ["nothing"]
+            result = _judge_load(pod, call, report.texts("refused"), retry=retry, allow_partial=allow_partial)
         if is_new and entry.path and pod.claims():
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
@@ -142,30 +144,26 @@ def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
     return plan.mode is RestoreMode.PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values()
 
 
-def _compare_counts(
-    pod: WorkloadPod, call: StepCall, source: SourceEntry, *, retry: str, allow_partial: bool
-) -> LoadedDump:
+def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: str, allow_partial: bool) -> LoadedDump:
     """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
+    source, preset = call.source, pod.preset
     if pod.entry.commands:
         call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
         return LoadedDump(unverified=True)
-    expected, actual = CommandDetails.of(source).counts, pod.count()
-    missing = [
-        f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
-        for table, count in expected.items()
-        if actual.get(table, -1) < count
-    ]
-    listed = join_truncated(missing, _MAX_LISTED_TABLES)
-    if missing and (pod.preset.exact or expected.keys() - actual.keys()):
-        if not any(actual.values()):
-            raise SourceFailed(f"empty after the load: {listed}")
-        if not allow_partial:
-            raise SourceFailed(f"after the load, {listed} (--accept-data-loss keeps such a result)")
-        call.partial(source.name, reason=listed, retry=retry)
-    elif missing:
-        call.warn(f"{source.name}: {listed}; the rest may have expired")
-    compared = () if missing else (f"counts of {pod.preset.unit}",)
-    return LoadedDump(records=sum(actual.values()), unverified=bool(missing), compared=compared)
+    actual = pod.count()
+    lost, expired = compare_counts(CommandDetails.of(source).counts, actual, preset.unit, exact=preset.exact)
+    reasons = [f"the server refused {item}" for item in refused]
+    reasons += [join_truncated(lost, _MAX_LISTED_TABLES)] if lost else []
+    if lost and not any(actual.values()):
+        raise SourceFailed(f"empty after the load: {'; '.join(reasons)}")
+    if reasons and not allow_partial:
+        raise SourceFailed(f"after the load, {'; '.join(reasons)} (--accept-data-loss keeps such a result)")
+    for reason in reasons:
+        call.partial(source.name, reason=reason, retry=retry)
+    if expired:
+        call.warn(f"{source.name}: {join_truncated(expired, _MAX_LISTED_TABLES)}; the rest may have expired")
+    compared = () if lost or expired else (f"counts of {preset.unit}",)
+    return LoadedDump(records=sum(actual.values()), unverified=not compared, compared=compared)
 
 
 def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:

@@ -10,7 +10,6 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
-from drkit.common.text_format import first_lines
 from drkit.sources.commands.details import CommandDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -29,14 +28,14 @@ if TYPE_CHECKING:
     from drkit.cluster.views.workload_views import WorkloadView
     from drkit.steps.restorer import Restorer
 
-_MAX_SHOWN = 20
-
 
 class Commands(SourceKind[CommandDetails]):
     """One dump for each entry of ``command_sources``."""
 
     name = "command"
     details = CommandDetails
+    restores_to_verify = True
+    verified_last = True
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
@@ -57,25 +56,15 @@ class Commands(SourceKind[CommandDetails]):
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
         from drkit.sources.commands.command_source import check_command
 
-        return [CheckSpec(entry.source, partial(check_command, entry, api)) for entry in config.command_sources]
+        return [
+            CheckSpec(entry.source, partial(check_command, entry, api, config.verify))
+            for entry in config.command_sources
+        ]
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        from drkit.sources.commands.dump_readers import count_records
-        from drkit.sources.commands.presets import find_preset
+        from drkit.sources.commands.scratch_load import verify_command_dump
 
-        dump = self.details.of(call.entry)
-        preset = find_preset(dump.settings.preset)
-        with call.open() as reader:
-            found = count_records(preset.read, reader)
-        if not preset.read_is_restore:
-            call.reporter.note(f"{call.entry.name}: the dump was read, but not loaded into a server")
-        expected = {} if preset.count_in_server else dump.counts
-        problems = [
-            f"{table}: found {found.get(table)}, expected {count}"
-            for table, count in expected.items()
-            if found.get(table) != count
-        ]
-        return [Finding(message=text) for text in first_lines(problems, _MAX_SHOWN)]
+        return verify_command_dump(call)
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
         yield from diff_mappings(new.name, "table", self.details.of(old).counts, self.details.of(new).counts)

@@ -1,20 +1,37 @@
 # MongoDB. A replica set is dumped with its oplog, which makes the dump consistent across collections.
-user=$(first_variable MONGO_INITDB_ROOT_USERNAME MONGODB_INITDB_ROOT_USERNAME MONGODB_ROOT_USER)
-password=$(first_variable MONGO_INITDB_ROOT_PASSWORD MONGODB_INITDB_ROOT_PASSWORD MONGODB_ROOT_PASSWORD)
-
 connect() {
     if [ "$password" ]; then
-        scratch
         printf "password: '%s'\n" "$(printf %s "$password" | sed "s/'/''/g")" >"$work/login"
         set -- "$@" --username="${user:-root}" --authenticationDatabase=admin --config="$work/login"
     fi
-    "$@" --host=127.0.0.1 --port="${MONGODB_PORT_NUMBER:-27017}"
+    "$@" --uri="mongodb://$address/?directConnection=true&serverSelectionTimeoutMS=10000"
 }
 
-probe() { connect mongodump --db=admin --collection=system.version --archive >/dev/null; }
+dump_version() { connect mongodump --db=admin --collection=system.version --archive; }
+probe() { dump_version >/dev/null; }
+accepts() { reply=$(probe 2>&1); }
+
+find_account() {
+    user=${configured_user:-$(first_variable MONGO_INITDB_ROOT_USERNAME MONGODB_INITDB_ROOT_USERNAME MONGODB_ROOT_USER)}
+    try_variables $configured_variable configured MONGO_INITDB_ROOT_PASSWORD MONGODB_INITDB_ROOT_PASSWORD \
+        MONGODB_ROOT_PASSWORD MONGODB_INITIAL_PRIMARY_ROOT_PASSWORD && return
+    user=$(first_variable MONGODB_BACKUP_USER)
+    try_variables MONGODB_BACKUP_PASSWORD && return
+    # The images ignore their variables if the data directory exists, and the server may then have no accounts.
+    accepts
+}
+
+log_in() {
+    first_program mongodump >/dev/null
+    scratch
+    address=127.0.0.1:$(first_port "$(option port)" "$MONGODB_PORT_NUMBER" 27017)
+    [ -z "$scratch_socket" ] || address=$(printf %s "$scratch_socket" | sed 's|%|%25|g;s|/|%2F|g;s| |%20|g')
+    find_account || login_failed "and no password"
+}
+
+describe() { dump_version | tr -cs '0-9a-z_.' ' ' | sed -n 's/.*server_version \([0-9.]*\).*/server mongod \1/p'; }
 
 backup() {
-    scratch
     connect mongodump --db=local --collection=oplog.rs --out="$work" \
         --query='{"ts": {"$lt": {"$timestamp": {"t": 1, "i": 0}}}}'
     if [ -e "$work/local/oplog.rs.bson" ]; then set -- --oplog; else set --; fi
@@ -23,30 +40,66 @@ backup() {
 
 load() { connect mongorestore --archive="$dump" --stopOnError --bypassDocumentValidation "$@"; }
 
+# Load, and set $failure to mongorestore's reason if the server has refused something.
+try_load() {
+    load --drop "$@" 2>"$work/log" && return
+    failure=$(sed -n 's/^[^ ]*[[:space:]]Failed: //p' "$work/log" | tail -n 1)
+    code=$(printf %s "$failure" | grep -aoE '\([A-Z][A-Za-z0-9]+\)|E11000' | head -n 1)
+    [ "$code" ] && probe || { tail -n 3 "$work/log" >&2; exit 1; }
+    return 1
+}
+
+# mongorestore stops at the first collection that is refused, so start again without it.
+load_collections() {
+    set -- --nsExclude='admin.system.*'
+    until try_load "$@"; do
+        collection=${failure%%: *}
+        excluded=--nsExclude=$(printf %s "$collection" | sed 's/[*\\]/\\&/g')
+        case $failure in
+        *'error creating indexes'*) item="indexes of $collection" ;;
+        *) item="collection $collection" ;;
+        esac
+        case $IFS$*$IFS in *"$IFS$excluded$IFS"*) tail -n 3 "$work/log" >&2; exit 1 ;; esac
+        refuse "$item: $code"
+        set -- "$@" "$excluded"
+    done
+}
+
 # Replacing the user that is logged in ends its session before the indexes and the oplog are restored. So existing users
 # are kept; but --oplogReplay allows no filter, and then they are replaced in a session of their own first.
 restore() {
     if [ "$1" = --oplogReplay ]; then
         load --drop --nsInclude='admin.system.*' || probe
-        load --drop --oplogReplay
+        try_load --oplogReplay || { refuse "the writes during the dump: $code"; load_collections; }
     else
-        load --drop --nsExclude='admin.system.*'
-        load --nsInclude='admin.system.*'
+        load --nsInclude='admin.system.*' || { probe; refuse 'the users and roles'; }
+        load_collections
     fi
 }
 
 # The first line selects the databases that the load changes. A revert leaves the others alone.
 save() {
     [ "$1" != --oplogReplay ] || shift
-    printf '%s\n' "$*"
+    printf '%s ' "$@"
+    echo
     connect mongodump --archive
 }
 
+saved_nothing() {
+    grep -aq 'done dumping' "$work/errors" &&
+        ! grep -a 'done dumping' "$work/errors" | grep -aqvE '^[^ ]*done dumping `?(admin\.system|config)\.|\(0 documents\)$'
+}
+
 revert() {
-    read -r databases <"$dump"
+    databases=$(head -n 1 "$dump" | tr ' ' '\n') # the name of a database has no spaces
     tail -n +2 "$dump" >"$work/copy"
     dump=$work/copy
-    # shellcheck disable=SC2086 # the name of a database has no spaces
+    # shellcheck disable=SC2086
     [ -z "$databases" ] || load --drop --nsExclude='admin.system.*' $databases
     load --drop --nsInclude='admin.system.*' || probe
+}
+
+serve() {
+    exec mongod --dbpath="$work" --bind_ip="$scratch_socket" --nounixsocket --wiredTigerCacheSizeGB=0.25 --quiet \
+        --setParameter=ttlMonitorEnabled=false --setParameter=diagnosticDataCollectionEnabled=false
 }

@@ -1,11 +1,58 @@
-# MariaDB and MySQL, as root over the server's socket.
-MYSQL_PWD=$(first_variable MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD MYSQL_PWD)
-[ -z "$MYSQL_PWD" ] || export MYSQL_PWD
-client=$(first_program mariadb mysql)
-dumper=$(first_program mariadb-dump mysqldump)
+# MariaDB and MySQL: the login and the dump. mysql_load.sh has the rest.
+case $scratch_server in mysqld) client=mysql dumper=mysqldump ;; *)
+    client=$(first_program mariadb mysql)
+    dumper=$(first_program mariadb-dump mysqldump) ;;
+esac
+staging=drkit_unverified
+system_databases="'mysql', 'sys', 'information_schema', 'performance_schema', '$staging'"
+session="SET sql_mode = '', autocommit = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615,
+    sql_big_selects = 1 /*M! , max_statement_time = 0 */ /*!50708 , max_execution_time = 0 */"
 
-connect() { tool=$1; shift; "$tool" --user=root --host=localhost --protocol=socket --default-character-set=utf8mb4 "$@"; }
-sql() { connect "$client" --batch --raw --skip-column-names --binary-mode "$@"; }
+connect() {
+    tool=$1; shift
+    # shellcheck disable=SC2086
+    "$tool" $route ${user:+"--user=$user"} --default-character-set=utf8mb4 "$@"
+}
+sql() { connect "$client" --batch --raw --skip-column-names --binary-mode --init-command="$session" "$@"; }
+
+# Try the socket, then TCP without the option files, whose password would override $password.
+accepts() {
+    unset MYSQL_PWD
+    [ -z "$password" ] || export MYSQL_PWD="$password"
+    reply=
+    for route in "--host=localhost$IFS--protocol=socket${socket:+$IFS--socket=$socket}" \
+        ${socket:+"--no-defaults$IFS--host=localhost$IFS--socket=$socket"} \
+        "--no-defaults$IFS--host=127.0.0.1$IFS--port=$port$IFS--loose-get-server-public-key"; do
+        # The anonymous account sees no data.
+        if account=$(sql -e "SELECT CONCAT('account ', CURRENT_USER())" 2>&1); then
+            case $account in *'account @'*) ;; *) return 0 ;; esac
+        fi
+        reply=$reply$account$IFS
+    done
+    return 1
+}
+
+# The application's account sees less, so it never stands in for a wrong root password.
+find_account() {
+    user=${configured_user:-$(first_variable MARIADB_ROOT_USER MYSQL_ROOT_USER)}
+    user=${user:-root}
+    try_variables MYSQL_PWD $configured_variable configured MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD && return
+    accepts && return
+    [ -z "$has_password$configured_user" ] || return 1
+    user=
+    accepts && return
+    user=$(first_variable MARIADB_USER MYSQL_USER)
+    try_variables MARIADB_PASSWORD MYSQL_PASSWORD
+}
+
+log_in() {
+    socket=${scratch_socket:-$(option socket)}
+    socket=${socket:-$MYSQL_UNIX_PORT}
+    port=$(first_port "$(option port)" "$MARIADB_PORT_NUMBER" "$MYSQL_PORT_NUMBER" "$MYSQL_TCP_PORT" 3306)
+    find_account || login_failed "the client's option files and no password"
+    mariadb=$(sql -e "SELECT VERSION() LIKE '%MariaDB%'")
+    is_admin=$(sql -e 'SELECT 1 FROM mysql.user LIMIT 1' 2>/dev/null) || :
+}
 
 # While an image initializes its data directory, a temporary server runs without networking.
 probe() {
@@ -13,115 +60,131 @@ probe() {
     [ "$offline" = 0 ] || fail "the server does not accept network connections yet"
 }
 
-# Print the results of the SHOW statements that a query generates.
+# Print the SQL expression that quotes the identifier in a column.
+quoted() { printf '%s' "'\`', REPLACE($1, '\`', '\`\`'), '\`'"; }
+table_name="$(quoted table_schema), '.', $(quoted table_name)"
+is_user_table="table_schema NOT IN ($system_databases)"
+all_views="information_schema.tables WHERE table_type = 'VIEW' AND $is_user_table
+    AND CONCAT(table_schema, table_name) NOT LIKE '%\n%'"
+
+# Print the results of the statements that a query generates.
+run_generated() {
+    statements=$(sql -e "$1") || return
+    printf '%s\n' '/*!80017 SET print_identified_with_as_hex = ON */;' "$statements" | sql
+}
+
 show() {
-    statements=$(sql -e "$1")
-    lines=$(printf '%s\n' "$session_setup" "$statements" | sql)
+    lines=$(run_generated "$1") || exit
     printf '%s\n' "$lines" | sed -e '/^$/d' -e 's/^CREATE USER /&IF NOT EXISTS /' -e 's/$/;/'
 }
 
-# Roles come before the users that have them. The image creates the excluded accounts.
+# Print the plugins, roles and users, each before what needs it, and set $grants. The image creates the excluded accounts.
 accounts() {
+    grants=
+    [ "$is_admin" ] || return 0
+    sql -e "SELECT CONCAT('INSTALL PLUGIN ', $(quoted plugin_name), ' SONAME ', QUOTE(plugin_library), ';')
+        FROM information_schema.plugins WHERE plugin_library IS NOT NULL AND plugin_status = 'ACTIVE'
+        AND plugin_type IN ('AUTHENTICATION', 'STORAGE ENGINE', 'FTPARSER')"
     from="FROM mysql.user WHERE user NOT IN ('root', 'mysql', 'healthcheck', 'mariadb.sys') AND user NOT LIKE 'mysql.%'"
-    account="QUOTE(user), '@', QUOTE(host), ';'"
-    session_setup=
+    name="QUOTE(user), IF(host = '' AND $mariadb, '', CONCAT('@', QUOTE(host))), ';'"
     if [ "$mariadb" = 1 ]; then
-        sql -e "SELECT CONCAT('CREATE ROLE IF NOT EXISTS ', QUOTE(user), ';') $from AND host = '' AND user <> 'PUBLIC'"
-        show "SELECT CONCAT('SHOW GRANTS FOR ', QUOTE(user), ';') $from AND host = '' AND user <> 'PUBLIC'"
-        from="$from AND host <> ''"
+        sql -e "SELECT CONCAT('CREATE ROLE IF NOT EXISTS ', $name) $from AND host = '' AND user <> 'PUBLIC'"
+        show "SELECT CONCAT('SHOW CREATE USER ', $name) $from AND host <> ''"
     else
-        session_setup='/*!80017 SET print_identified_with_as_hex = ON */;'
-        from="$from ORDER BY account_locked DESC"
+        show "SELECT CONCAT('SHOW CREATE USER ', $name) $from ORDER BY account_locked DESC"
     fi
-    show "SELECT CONCAT('SHOW CREATE USER ', $account) $from"
-    show "SELECT CONCAT('SHOW GRANTS FOR ', $account) $from"
+    grants=$(show "SELECT CONCAT('SHOW GRANTS FOR ', $name) $from ORDER BY host")
 }
-
-# Lists have one name per line.
-IFS='
-'
-staging=drkit_unverified
 
 list_databases() {
-    sql -e "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT LIKE '%lost+found'
-        AND schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema', '$staging') ORDER BY 1"
+    sql -e "SELECT schema_name FROM information_schema.schemata
+        WHERE schema_name NOT LIKE '%lost+found' AND schema_name NOT IN ($system_databases) ORDER BY 1"
 }
 
-detect_flavor() { mariadb=$(sql -e "SELECT VERSION() LIKE '%MariaDB%'"); }
+# Print in hex the views at which the dump would stop, because they need a missing table, column, function or account.
+list_broken_views() {
+    views=$(sql -e "SELECT CONCAT('SHOW FIELDS FROM ', $table_name, ';\n-- ', HEX(CONCAT($table_name))) FROM $all_views") || return
+    for line in $(printf '%s\n' "$views" | sed 's/^-- .*//' | sql --force 2>&1 >/dev/null |
+        sed -n 's/^ERROR [134][0-9]* ([0-9A-Z]*) at line \([0-9]*\):.*/\1/p'); do
+        printf '%s\n' "$views" | sed -n "$((line + 1))s/^-- //p"
+    done
+}
+
+dumper_option() { "$dumper" --help | grep -o -m 1 -e "$1" || :; }
+
+# Set the options that depend on the server's content.
+choose_options() {
+    broken_views=$(list_broken_views)
+    is_broken="FIND_IN_SET(HEX(CONCAT($table_name)), '$(printf %s "$broken_views" | tr '\n' ,)')"
+    history=$(dumper_option --dump-history)
+    [ -z "$history" ] || history=$(sql -e "SELECT IF(COUNT(*), '', '$history') FROM information_schema.columns
+        WHERE generation_expression = 'ROW START' AND data_type = 'bigint' AND $is_user_table")
+    routines=$(sql -e "SELECT IF(COUNT(*), '', '--routines') FROM information_schema.routines
+        WHERE routine_definition IS NULL AND routine_schema NOT IN ($system_databases)")
+    events=$(sql -e "SELECT IF(COUNT(*), '--events', '') FROM information_schema.events")
+}
 
 dump_tables() {
-    [ "$mariadb" = 1 ] || set -- --set-gtid-purged=OFF "$@"
-    connect "$dumper" --opt --single-transaction --hex-blob --max-allowed-packet=1G "$@"
-}
-
-dump_databases() {
+    if [ "$mariadb" = 0 ]; then
+        set -- --loose-set-gtid-purged=OFF --loose-init-command='SET max_execution_time = 0, sql_big_selects = 1' "$@"
+    fi
     # shellcheck disable=SC2086
-    [ -z "$databases" ] || dump_tables --routines --events --add-drop-database "$@" --databases -- $databases
+    connect "$dumper" --opt --comments --no-tablespaces --single-transaction --hex-blob --max-allowed-packet=1G $history "$@"
 }
 
-backup() {
-    detect_flavor
-    databases=$(list_databases)
-    dump_databases
+# Print the statement that selects $database, and set $views to its valid views. Print nothing if there are none.
+select_views() {
+    valid_views="table_name FROM $all_views AND BINARY table_schema = DATABASE() AND NOT $is_broken"
+    views=$(sql --database="$database" -e "SELECT $valid_views")
+    [ -z "$views" ] || printf '%s\n' "$database" | sed 's/`/``/g;s/.*/`&`/;h;s/^/-- Current Database: /p;g;s/.*/USE &;/'
+}
+
+# A view needs the grants of its definer, and a grant needs its table or view. So views are placeholders at first.
+dump_databases() {
     accounts
+    ignored=$(sql -e "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name) FROM $all_views")
+    # shellcheck disable=SC2086
+    [ -z "$databases" ] || dump_tables $routines $events $ignored --add-drop-database --databases -- $databases
+    for database in ${ignored:+$databases}; do
+        select_views
+        [ -z "$views" ] || sql --database="$database" -e "SET group_concat_max_len = 1048576;
+            SELECT CONCAT('CREATE VIEW ', $(quoted 'MIN(table_name)'), ' AS SELECT ',
+                GROUP_CONCAT('1 AS ', $(quoted column_name)), ';') FROM information_schema.columns
+            WHERE table_schema = DATABASE() AND BINARY table_name IN (SELECT $valid_views) GROUP BY BINARY table_name"
+    done
+    printf '%s\n' "$grants"
+    for database in ${ignored:+$databases}; do
+        select_views
+        # shellcheck disable=SC2086
+        [ -z "$views" ] || dump_tables --no-data --skip-triggers -- "$database" $views
+    done
+}
+
+# An ordinary account cannot lift the server's limits. The first line lets a scratch server load as that account.
+backup() {
+    [ "$is_admin" ] || sql -e "SET @user = QUOTE(SUBSTRING_INDEX(CURRENT_USER(), '@', 1));
+        SET @account = CONCAT(@user, '@', QUOTE(SUBSTRING_INDEX(CURRENT_USER(), '@', -1)));
+        SELECT CONCAT('-- scratch server: CREATE USER ', @account, '; GRANT ALL ON \`%\`.* TO ', @account,
+            '; SET GLOBAL max_allowed_packet = ', @@max_allowed_packet, '; SELECT ', @user)"
+    databases=$(list_databases)
+    choose_options
+    dump_databases
     echo '-- end of dump'
 }
 
-# A server may hold data that its present settings would refuse. These two cannot be set for a session.
-lift_limits() {
-    [ -s "$work/limits" ] || sql -e "SELECT CONCAT('SET GLOBAL max_allowed_packet = ', @@GLOBAL.max_allowed_packet,
-        ', GLOBAL log_bin_trust_function_creators = ', @@log_bin_trust_function_creators + 0)" >"$work/limits"
-    sql -e 'SET GLOBAL max_allowed_packet = 1073741824, GLOBAL log_bin_trust_function_creators = 1'
-}
-
-undo() {
-    [ -s "$work/limits" ] || return 0
-    sql <"$work/limits"
-    sql -e "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging"
-}
-
-# Print only the errors: the client also prints each failed statement, with its rows. With --force it reports success.
-load() {
-    lenient='SET innodb_strict_mode = 0 /*M! , check_constraint_checks = 0, max_statement_time = 0 */'
-    exit_status=0
-    sql --max-allowed-packet=1G --init-command="$lenient" "$@" 2>"$work/log" || exit_status=$?
-    if grep -a -m 3 '^ERROR' "$work/log" >&2; then exit 1; fi
-    [ "$exit_status" = 0 ] || { tail -n 1 "$work/log" >&2; exit 1; }
-}
-
-restore() { lift_limits; load <"$dump"; }
-revert() { lift_limits; load --force <"$dump"; }
-
-# Show that the server accepts the live tables of a database again, and has room for them.
-check_reloadable() {
-    tables=$(sql --database="$1" -e "SELECT table_name FROM information_schema.tables
-        WHERE table_schema = DATABASE() AND table_type <> 'VIEW'")
-    [ "$tables" ] || return 0
-    {
-        echo "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging; CREATE DATABASE $staging;"
-        echo "USE $staging;"
-        # shellcheck disable=SC2086
-        dump_tables --skip-triggers $history -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
-    } | load >/dev/null
-}
-
-# Save the databases that the dump replaces. A revert also drops those that the dump adds.
-save() {
-    detect_flavor
-    lift_limits
-    replaced=$(LC_ALL=C sed -n 's/^USE `\(\([^`]\|``\)*\)`;$/\1/p' "$dump")
-    replaced=$(printf '%s\n' "$replaced" | grep -aivx -e mysql -e sys) || [ $? = 1 ] # a routine can imitate that line
-    printf '%s\n' "$replaced" | sed 's/``/`/g' >"$work/replaced"
-    list_databases >"$work/existing"
-    databases=$(grep -aiFx -f "$work/replaced" "$work/existing") || [ $? = 1 ]
-    history=$("$dumper" --help | grep -o -m 1 -e --dump-history) || :
-    for database in $databases; do check_reloadable "$database"; done
-    broken_views=$(sql -e "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name)
-        FROM information_schema.tables WHERE table_type = 'VIEW' AND (table_comment <> 'VIEW'
-            OR (table_schema, table_name) NOT IN (SELECT table_schema, table_name FROM information_schema.columns))")
-    echo 'SET foreign_key_checks = 0;'
-    for database in $replaced; do printf 'DROP DATABASE IF EXISTS `%s`;\n' "$database"; done
-    # shellcheck disable=SC2086
-    dump_databases $history $broken_views
-    accounts
+describe() {
+    sql -e "SELECT CONCAT('server ', IF($mariadb, 'mariadbd ', 'mysqld '), VERSION())"
+    choose_options
+    [ "$is_admin" ] || echo "warning the dump has no accounts, and only the databases of ${account##*account }; for all of them, set MARIADB_ROOT_PASSWORD or MYSQL_ROOT_PASSWORD"
+    [ "$routines" ] || echo 'warning the routines are left out, because the account cannot read all of them'
+    sql -e "SELECT CONCAT('warning the view ', table_schema, '.', table_name, ' is left out, because it is invalid')
+        FROM $all_views AND $is_broken"
+    [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped')
+        FROM information_schema.tables WHERE table_type = 'SYSTEM VERSIONED'"
+    column=$(quoted column_name)
+    run_generated "SELECT CONCAT('SELECT ',
+        QUOTE(CONCAT('warning the dump rounds ', $table_name, '.', $column, ' to six digits: change FLOAT to DOUBLE')),
+        ' FROM (SELECT ', $column, ' AS n FROM ', $table_name, ' LIMIT 100000) t WHERE n <> CAST(CONCAT(n) AS FLOAT) LIMIT 1;')
+        FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+        WHERE column_type = 'float' AND table_type <> 'VIEW' AND $is_user_table" || :
 }

@@ -2,11 +2,14 @@
 
 To add one, write ``NAME.sh`` with the functions that ``common.sh`` lists, and add a line to ``PRESETS``. With a reader
 in ``dump_readers.py``, drkit also notices a truncated dump and counts its records.
+A server also needs a line in ``SERVERS``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import io
+import shlex
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from importlib import resources
 
@@ -19,6 +22,7 @@ from drkit.sources.commands.dump_readers import (
     read_redis,
     read_sqlite,
 )
+from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
 _MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
 
@@ -33,7 +37,7 @@ class Preset:
         images: the names of the images that run such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
-        read_is_restore: ``read`` opens the dump with the database's own engine.
+        rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
     """
 
@@ -44,16 +48,41 @@ class Preset:
     is_server: bool = True
     exact: bool = True
     read: DumpFormat = field(default=lambda _: {})
-    read_is_restore: bool = False
+    rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
 
-    def command(self, function: str, *arguments: str) -> list[str]:
-        """Return the command that calls a function of the preset's script."""
-        names = ["common", self.name, "replace" if function == "replace" else ""]
-        files = [resources.files(__package__) / f"{name}.sh" for name in names if name]
-        lines = [line for file in files for line in file.read_text(encoding="utf-8").splitlines()]
-        script = "\n".join(line for line in lines if line and not line.lstrip().startswith("#"))  # it travels in a URL
-        return ["sh", "-c", f'{script}\n"$@"', "drkit", function, *arguments]
+    def command(self, function: str, *arguments: str, variables: Mapping[str, object] | None = None) -> list[str]:
+        """Return the command that calls a function of the preset's script. No variable may hold a secret."""
+        names = ["common", *(["login"] if self.is_server else []), self.name]
+        if function in {"replace", "serve", "test_restore"}:
+            names += [f"{self.name}_load", *(["replace"] if function == "replace" else [])]
+        files = [resources.files(__package__) / f"{name}.sh" for name in names]
+        lines = [f"{name}={shlex.quote(str(value or ''))}" for name, value in (variables or {}).items()]
+        for file in (file for file in files if file.is_file()):
+            text = file.read_text(encoding="utf-8")  # it travels in a URL, so without comments
+            lines += [line for line in text.splitlines() if line and not line.lstrip().startswith("#")]
+        lines += ["scratch" if function == "serve" else "log_in </dev/null", '"$@"']
+        return ["sh", "-c", "\n".join(lines), "drkit", function, *arguments]
+
+
+@dataclass(frozen=True)
+class ServerProgram:
+    """The programs that a scratch server needs besides itself, and how to get them all into ``DIR``."""
+
+    clients: tuple[str, ...]
+    installation: str
+
+
+_CONDA = "run micromamba create -p DIR -c conda-forge"
+SERVERS = {
+    "mariadbd": ServerProgram(
+        ("mariadb", "mariadb-dump"), "install mariadb-server {series}, or unpack its release from mariadb.org into DIR"
+    ),
+    "mysqld": ServerProgram(("mysql", "mysqldump"), _CONDA + " mysql-server={series} mysql-client={series}"),
+    "mongod": ServerProgram(("mongodump", "mongorestore"), _CONDA + " mongodb={series} mongo-tools"),
+    "redis-server": ServerProgram(("redis-cli",), _CONDA + " redis-server={series}"),
+    "valkey-server": ServerProgram(("valkey-cli",), _CONDA + " valkey-server={series}"),
+}
 
 
 _MYSQL = Preset(
@@ -80,8 +109,9 @@ PRESETS = {
         images=_MONGODB_IMAGES,
         exact=False,
         read=read_mongodb,
+        rewrite=skip_view_changes,
     ),
-    "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite, read_is_restore=True),
+    "sqlite": Preset(name="sqlite", file_name="dump.sqlite", is_server=False, read=read_sqlite),
     None: Preset(name="", file_name="dump", is_server=False),
 }
 

@@ -1,12 +1,9 @@
 # Redis and Valkey.
-password=$(first_variable REDISCLI_AUTH VALKEYCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD)
-[ -z "$password" ] || export REDISCLI_AUTH="$password"
 client=$(first_program valkey-cli redis-cli)
-port=$(first_variable REDIS_PORT_NUMBER VALKEY_PORT_NUMBER REDIS_PORT VALKEY_PORT)
-# Kubernetes sets REDIS_PORT to a URL if a Service is called redis.
-case $port in '' | *[!0-9]*) port=6379 ;; esac
 
-cli() { "$client" -h 127.0.0.1 -p "$port" "$@" </dev/null; }
+# shellcheck disable=SC2086
+connect() { "$client" $route ${password:+${user:+--user$IFS$user}} "$@"; }
+cli() { connect "$@" </dev/null; }
 has() { cli info | grep -q "^$1"; }
 expect() {
     expected=$1; shift
@@ -14,10 +11,69 @@ expect() {
     case $reply in "$expected"*) ;; *) printf '%s\n' "$reply" >&2; fail "the server refused $1" ;; esac
 }
 
+accepts() {
+    unset REDISCLI_AUTH VALKEYCLI_AUTH
+    [ -z "$password" ] || export REDISCLI_AUTH="$password"
+    reply=$(cli info server 2>&1) && case $reply in '# Server'*) ;; *) false ;; esac
+}
+
+# The official images have no variables: the settings are in the arguments, or in a file that these name.
+read_options() {
+    flags=$(printf ' %s\n' "$REDIS_ARGS" "$REDIS_EXTRA_FLAGS" "$VALKEY_EXTRA_FLAGS" | sed "s/ --/\\$IFS/g")
+    options=$(cat /etc/redis/redis.conf /usr/local/etc/redis/redis.conf /opt/bitnami/redis/etc/redis.conf \
+        /opt/bitnami/valkey/etc/valkey.conf "$(option config-file)" 2>/dev/null || :)$IFS$flags$IFS$options
+    options=$(cat "$(option include)" 2>/dev/null || :)$IFS$options
+}
+
+choose_route() {
+    tls_port=$(option tls-port)
+    case $REDIS_TLS_ENABLED in yes) tls_port=$(first_port "$REDIS_TLS_PORT_NUMBER" "$REDIS_TLS_PORT" 6379) ;; esac
+    if [ "$scratch_socket" ]; then
+        set -- -s "$scratch_socket"
+    elif [ "${tls_port:-0}" != 0 ]; then
+        # The certificate does not name the loopback address.
+        set -- -h 127.0.0.1 -p "$(first_port "$tls_port")" --tls --insecure \
+            --cert "${REDIS_TLS_CERT_FILE:-$(option tls-cert-file)}" --key "${REDIS_TLS_KEY_FILE:-$(option tls-key-file)}"
+    elif [ "$(option port)" = 0 ]; then
+        set -- -s "$(option unixsocket)"
+    else
+        set -- -h 127.0.0.1 -p "$(first_port "$REDIS_PORT_NUMBER" "$VALKEY_PORT_NUMBER" "$REDIS_PORT" "$VALKEY_PORT" \
+            "$(option port)" 6379)"
+    fi
+    route=$*
+}
+
+find_account() {
+    others=$(env | sed -nE 's/^((REDIS|VALKEY)[A-Z_]*_(PASS|PASSWORD|AUTH))(_FILE)?=.*/\1/p')
+    inherited=${REDISCLI_AUTH:-$VALKEYCLI_AUTH} requirepass=$(option requirepass)
+    for user in ${configured_user:-$(first_variable REDIS_USERNAME REDIS_USER VALKEY_USERNAME)} ''; do
+        tried= REDISCLI_AUTH=$inherited
+        try_variables REDISCLI_AUTH $configured_variable configured REDIS_PASSWORD VALKEY_PASSWORD $others && return
+    done
+    password=$requirepass
+    accepts || { password= && accepts; }
+}
+
+log_in() {
+    read_options
+    choose_route
+    find_account || login_failed "requirepass in the server's arguments and configuration file, and no password"
+}
+
 probe() {
     expect PONG ping
     if has cluster_enabled:1; then fail "cluster mode is not supported"; fi
     cli info keyspace
+}
+
+list_modules() { cli module list | sed -n '/^\//p'; }
+
+describe() {
+    cli info server | sed -nE 's/^(redis|valkey)_version:/server \1-server /p' | tail -n 1
+    list_modules | sed 's/^/module /'
+    if [ "$(cli acl list | grep -c '^user ')" -gt 1 ] && [ -z "$(option user)" ]; then
+        echo "warning a snapshot has no ACL users: keep them in a ConfigMap or a Secret"
+    fi
 }
 
 backup() {
@@ -27,43 +83,106 @@ backup() {
     rm "$work/snapshot"
 }
 
+# Print the configuration of a server that loads $dump. Arguments: its socket, and the modules.
+snapshot_config() {
+    ln -sf "$dump" "$work/source.rdb"
+    printf '%s\n' "dir \"$work\"" 'dbfilename source.rdb' 'save ""' 'port 0' "unixsocket \"$1\"" 'databases 4096'
+    shift
+    for module; do [ ! -f "$module" ] || printf 'loadmodule %s\n' "$module"; done
+}
+
+serve() {
+    snapshot_config "$scratch_socket" "$@" >"$work/config"
+    exec "$scratch_server" "$work/config" --sanitize-dump-payload yes
+}
+
+# The scratch server is the temporary server of a restore. Replication would need a network.
+restore_in_scratch() { :; }
+
+start_source() {
+    server=$(first_program valkey-server redis-server)
+    source_port=$((20000 + $$ % 10000))
+    {
+        # shellcheck disable=SC2046
+        snapshot_config source.sock $(list_modules)
+        printf '%s\n' 'bind 127.0.0.1' "port $source_port" 'repl-diskless-sync yes' 'repl-diskless-sync-delay 0' \
+            'aof-use-rdb-preamble no'
+        cli config get masterauth | sed -n -e 's/["\\]/\\&/g' -e '2s/..*/requirepass "&"/p'
+        # Without CONFIG, the password that the server will send is unknown. EXISTS takes any arguments.
+        cli config get masterauth | grep -qx masterauth || printf 'rename-command %s\n' 'AUTH ""' 'EXISTS AUTH'
+    } >"$work/config"
+    : >"$work/log"
+    rm -rf "$work/appendonlydir" "$work/appendonly.aof"
+    "$server" "$work/config" >"$work/log" 2>&1 9>&- &
+    source=$!
+    IFS=' ' read -r shell _ </proc/self/stat
+    until grep -qs 'Ready to accept' "$work/log"; do tick; done
+}
+
+ask_source() (
+    cd "$work"
+    REDISCLI_AUTH=$(cli config get masterauth | sed -n 2p) "$client" -s source.sock "$@" </dev/null 2>/dev/null
+)
+
 # A server with an append-only file ignores a copied snapshot. So a temporary server loads the snapshot, and the real
 # one replicates from it, which needs no restart.
 restore() {
     unchanged=yes ticks=0
     has role:master || has master_host:127.0.0.1 || fail "the server is a replica"
-    server=$(first_program valkey-server redis-server)
-    source_port=$((20000 + $$ % 10000))
-    {
-        printf '%s\n' 'bind 127.0.0.1' "port $source_port" "dir \"${dump%/*}\"" "dbfilename ${dump##*/}" \
-            'save ""' 'repl-diskless-sync yes' 'repl-diskless-sync-delay 0'
-        cli config get databases | sed -n '2s/^./databases &/p'
-        cli config get masterauth | sed -n -e 's/["\\]/\\&/g' -e '2s/..*/requirepass "&"/p'
-        # Without CONFIG, the password that the server will send is unknown. EXISTS takes any arguments.
-        cli config get masterauth | grep -qx masterauth || printf 'rename-command %s\n' 'AUTH ""' 'EXISTS AUTH'
-        cli module list | sed -n 's|^/|loadmodule /|p'
-    } >"$work/config"
-    : >"$work/log"
-    "$server" "$work/config" >"$work/log" 2>&1 9>&- &
-    source=$!
-    read -r shell _ </proc/self/stat
-    until grep -qs 'Ready to accept' "$work/log"; do tick; done
+    start_source
+    # A replica exits if a snapshot has more databases than its own configuration.
+    last=$(ask_source info keyspace | sed -n 's/^db\([0-9]*\):.*/\1/p' | tail -n 1)
+    [ "${last:-0}" = 0 ] || expect OK select "$last"
     unchanged=
-    replicate || { unchanged=yes; fail "the server does not replicate from a temporary server: see its log"; }
-    until has master_link_status:up; do tick; done
-    expect OK replicaof no one
+    if replicate; then
+        until has master_link_status:up; do tick; done
+        expect OK replicaof no one
+    else
+        send_commands
+    fi
+    # The data must survive a restart.
     until has aof_rewrite_scheduled:0 && has aof_rewrite_in_progress:0; do tick; done
     has aof_last_bgrewrite_status:ok || fail "the server cannot write its append-only file"
 }
 
 replicate() {
-    reply=$(cli replicaof 127.0.0.1 "$source_port")
-    case $reply in OK*) ;; *) printf '%s\n' "$reply" >&2; return 1 ;; esac
-    deadline=$((ticks + 20))
+    case $(cli replicaof 127.0.0.1 "$source_port") in OK*) ;; *) return 1 ;; esac
+    deadline=$((ticks + 5))
     until grep -q 'asks for synchronization' "$work/log"; do
-        [ "$ticks" -lt "$deadline" ] || return 1
+        [ "$ticks" -lt "$deadline" ] || { expect OK replicaof no one; return 1; }
         tick
     done
+}
+
+delete_keys="local cursor = '0'
+repeat
+    local page = redis.call('scan', cursor, 'count', 1000)
+    for _, key in ipairs(page[2]) do redis.call('del', key) end
+    cursor = page[1]
+until cursor == '0'
+return 'OK'"
+
+# For a server that does not replicate: REPLICAOF is disabled, or it needs TLS or an account of the primary.
+send_commands() {
+    unchanged=yes
+    ask_source bgrewriteaof
+    until grep -q 'AOF rewrite finished successfully' "$work/log"; do
+        if grep -q 'AOF rewrite terminated \(with error\|by\)' "$work/log"; then fail "cannot convert the snapshot"; fi
+        tick
+    done
+    commands=$work/appendonlydir/appendonly.aof.1.base.aof
+    [ -f "$commands" ] || commands=$work/appendonly.aof
+    [ -f "$commands" ] || fail "cannot convert the snapshot"
+    unchanged=
+    [ "$(cli flushall)" = OK ] || ! has db || [ "$(cli eval 'return 1' 0)" = 1 ] ||
+        { unchanged=yes; fail "the server refuses REPLICAOF, FLUSHALL and EVAL: allow one of them"; }
+    for number in $(cli info keyspace | sed -n 's/^db\([0-9]*\):.*/\1/p'); do
+        [ "$(cli -n "$number" eval "$delete_keys" 0)" = OK ] || fail "the server refused to delete its keys"
+    done
+    cli function flush
+    connect --pipe <"$commands"
+    cli bgsave schedule
+    until has rdb_bgsave_in_progress:0; do tick; done
 }
 
 source=
@@ -73,7 +192,7 @@ undo() {
     # The shell may have reaped the server, and its id may be in use again.
     if grep -q "^PPid:.$shell\$" "/proc/$source/status"; then
         # Its child, which sends the snapshot, must not be left to PID 1.
-        while grep -qs "^PPid:.$source\$" $(set +f; echo /proc/[0-9]*/status); do sleep 1; done
+        while grep -qs "^PPid:.$source\$" $(set +f; printf '%s\n' /proc/[0-9]*/status); do sleep 1; done
         kill -9 "$source"
     fi
     wait

@@ -2,8 +2,6 @@
 # The revert runs here, so it needs neither drkit nor the connection.
 saved= later= outdated= lock= must_revert= unchanged=
 
-warn() { printf 'warning %s\n' "$1" >&3; }
-
 # Run a function and set $result. As the condition of an `if`, the function would continue after an error.
 # BusyBox runs no EXIT trap within another one, so it cleans up explicitly too.
 attempt() {
@@ -86,6 +84,7 @@ save_live_data() {
     if [ "$result" = 0 ] && [ -s "$work/copy" ]; then
         keep_copy ''
         saved=$kept must_revert=yes
+        if saved_nothing; then echo 'saved nothing' >&3; fi
     else
         rm "$work/copy"
         unprotected "cannot save the live data before the load"

@@ -25,13 +25,29 @@ backup() {
     rm "$work/snapshot"
 }
 
+query() {
+    case $tool in
+    */sqlite3) "$tool" -bail -noheader -list "$1" "$2" ;;
+    *) "$tool" -c 'import sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+for statement in sys.argv[2].split(";"):
+    for row in database.execute(statement): print(*row)' "$1" "$2" ;;
+    esac
+}
+
+# A database with a write-ahead log accepts only pages of its own size. It can leave that mode unless it is in use.
+match_page_size() {
+    [ -s "$1" ] && [ "$(query "$1" 'PRAGMA journal_mode')" = wal ] || return 0
+    page_size=$(query "$1" 'PRAGMA page_size')
+    [ "$page_size" != "$(query "$dump" 'PRAGMA page_size')" ] || return 0
+    query "$1" 'PRAGMA journal_mode = DELETE' ||
+        query "$dump" "PRAGMA journal_mode = DELETE; PRAGMA page_size = $page_size; VACUUM"
+}
+
 is_damaged() {
     [ -s "$1" ] || return 1
-    message=$(case $tool in
-        (*/sqlite3) "$tool" "$1" "$read_schema" ;;
-        (*) "$tool" -c 'import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])' "$1" "$read_schema" ;;
-    esac 2>&1)
-    case $message in *'file is not a database'* | *'disk image is malformed'*) ;; *) return 1 ;; esac
+    message=$(query "$1" "$read_schema" 2>&1)
+    case $message in *'file is not a database'* | *'disk image is malformed'* | *'malformed database schema'*) ;; *) return 1 ;; esac
 }
 
 # Copy a database with its logs, and remove those that only the destination has.
@@ -54,6 +70,7 @@ restore() {
         unchanged=
         empty "$1"
     fi
+    match_page_size "$1"
     unchanged_so_far=$unchanged
     unchanged=
     case $tool in

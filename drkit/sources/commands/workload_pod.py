@@ -17,13 +17,17 @@ from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
+from drkit.common.tar import TarInput
 from drkit.sources.commands import dump_readers
 from drkit.sources.commands.command_output import public_command_output
 from drkit.sources.commands.details import CommandDetails
-from drkit.sources.commands.presets import PRESETS, Preset, find_preset, preset_for_image
+from drkit.sources.commands.presets import PRESETS, SERVERS, Preset, find_preset, preset_for_image
+from drkit.sources.commands.script_report import ScriptReport
+from drkit.sources.commands.server_options import server_options
 from drkit.sources.volumes.volume_claims import pod_claims
 
 _BLOCK = 256 * 1024
+_MAX_REPORT_BYTES = 16 * 1024 * 1024
 _LOADED = b"\nloaded\n"
 
 SavePolicy = Literal["required", "optional", "never"]
@@ -128,12 +132,29 @@ class WorkloadPod:
 
     def probe(self) -> bytes:
         """Check that the programs exist and that the server accepts the login. Return the start of the output."""
-        with self._execute(self.preset.command("probe", *self._arguments())) as running:
+        with self._call("probe", *self._arguments()) as running:
             return _drain_and_finish(running)
+
+    def describe(self) -> CommandDetails:
+        """Return what a restore needs to know about the container, and warnings about what its dump leaves out."""
+        details = CommandDetails(
+            entry=self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
+            image=self.container["image"],
+            claims=self.claims(),
+            unit=self.preset.unit,
+        )
+        if not self.preset.is_server:
+            return details
+        with self._call("describe") as running:
+            report = ScriptReport(_drain_and_finish(running))
+        if server := re.match(rf"({'|'.join(SERVERS)}) (\d+\.\d+)", " ".join(report.texts("server"))):
+            details = details.replace(server=server[1], series=server[2])
+        warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
+        return details.replace(modules=report.texts("module"), warnings=warnings)
 
     def free_bytes(self) -> int | None:
         """Return the free space for a dump, or None if the container does not report it."""
-        with suppress(SourceFailed), self._execute(self.preset.command("room")) as running:
+        with suppress(SourceFailed), self._execute(PRESETS[None].command("room")) as running:
             if available := re.search(rb" (\d{1,18}) +\d{1,3}% /", _drain_and_finish(running)):
                 return int(available[1]) * 1024
         return None
@@ -142,11 +163,17 @@ class WorkloadPod:
     def dump(self) -> Iterator[FilteredStream]:
         """Stream a dump. Its details are ``counts``, the records by table, and ``bytes``."""
         keys = self.preset.count_in_server(self.probe()) if self.preset.count_in_server else {}
-        with self._execute(self.preset.command("backup", *self._arguments())) as running:
+        with self._call("backup", *self._arguments()) as running:
 
             def copy(write: Write) -> dict[str, Any]:
-                reader = TeeReader(PipeReader(running.fileno()), write)
-                return {"counts": keys | dump_readers.count_records(self.preset.read, reader), "bytes": reader.size}
+                source: TarInput = PipeReader(running.fileno())
+                if self.preset.rewrite:
+                    source = dump_readers.RewrittenDump(source, self.preset.rewrite)
+                reader = TeeReader(source, write)
+                counts = dump_readers.count_records(self.preset.read, reader)
+                if keys:  # the snapshot was taken between two counts
+                    counts = {name: min(count, keys[name]) for name, count in self.count().items() if name in keys}
+                return {"counts": counts, "bytes": reader.size}
 
             with background_stream(copy, running.abort, lambda: _finish(running)) as stream:
                 yield stream
@@ -163,12 +190,12 @@ class WorkloadPod:
     @contextmanager
     def replace_data(
         self, send: Callable[[Write], None], *, size: int, details: CommandDetails, save: SavePolicy
-    ) -> Iterator[list[str]]:
-        """Load the dump that ``send`` writes, and yield warnings. Verify the result inside the block.
+    ) -> Iterator[ScriptReport]:
+        """Load the dump that ``send`` writes, and yield the report. Verify the result inside the block.
 
         Unless the block completes, the pod reverts to the saved data, even if drkit is killed: see ``replace.sh``.
         """
-        with self._execute(terminate_on_eof(self._replace_command(size, details, save)), stdin=True) as running:
+        with self._call("replace", *self._replace_arguments(size, details, save), stdin=True) as running:
             try:
                 send(running.write)
             except SourceFailed:
@@ -176,31 +203,42 @@ class WorkloadPod:
                     running.close_stdin()
                 _drain_and_finish(running)  # raises the command's own error, which is more specific
                 raise
-            warnings = _wait_until_loaded(running)
+            report = _wait_until_loaded(running)
             try:
-                yield warnings
+                yield report
             except (SourceFailed, VerificationFailed) as error:
                 message = "; ".join([error.message, *_revert(running)])
                 raise SourceFailed(message, error.hint, transient=error.transient) from error
             running.write(b"commit\n")
             _drain_and_finish(running)
 
-    def _replace_command(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
+    def _replace_arguments(self, size: int, details: CommandDetails, save: SavePolicy) -> list[str]:
         arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
-        if self.preset.name == "mongodb":
-            databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in details.counts})
-            arguments = ["--oplogReplay", *databases] if details.oplog else databases
+        if self.preset.is_server:
+            arguments = details.load_arguments
         # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
         mounts = self._data_mounts() if self.preset.is_server else []
         claimed = (mount["mountPath"] for mount in mounts if mount["name"] in pod_claims(self.pod))
         source_id = hashlib.sha256(self.entry.source.encode()).hexdigest()[:12]
         quoted = shlex.join(self._arguments()), shlex.join(arguments)
-        return self.preset.command("replace", source_id, str(size), save, next(claimed, ""), *quoted)
+        return [source_id, str(size), save, next(claimed, ""), *quoted]
 
     def _arguments(self) -> list[str]:
         if self.entry.commands:
             return self.entry.commands.backup
         return [self.entry.path] if self.entry.path else []
+
+    @contextmanager
+    def _call(self, function: str, *arguments: str, stdin: bool = False) -> Iterator[PodProcess]:
+        """Start a function of the preset's script, with what ``login.sh`` needs."""
+        entry = self.entry
+        login = {"user": entry.user, "variable": entry.password_env, "FILE": entry.password_file, "port": entry.port}
+        argv = self.preset.command(function, *arguments, variables={f"configured_{key}": login[key] for key in login})
+        with self._execute(terminate_on_eof(argv) if stdin else argv, stdin=stdin) as running:
+            if self.preset.is_server:
+                with suppress(SourceFailed):  # the exit status has the reason
+                    running.write(server_options(self.container))
+            yield running
 
     def _execute(self, argv: list[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
@@ -212,15 +250,15 @@ def _drain_and_finish(running: PodProcess) -> bytes:
     return start
 
 
-def _wait_until_loaded(running: PodProcess) -> list[str]:
-    output = b"\n"
-    while not output.endswith(_LOADED):
+def _wait_until_loaded(running: PodProcess) -> ScriptReport:
+    output, end = b"", b"\n"
+    while not end.endswith(_LOADED):
         block = os.read(running.fileno(), _BLOCK)
         if not block:
             _finish(running)
             raise SourceFailed("the load ended without a result", "check the pod: kubectl logs")
-        output = (output + block)[-_BLOCK:]
-    return output.removesuffix(_LOADED).decode(errors="replace").split("\nwarning ")[1:]
+        output, end = output + block[: _MAX_REPORT_BYTES - len(output)], (end + block)[-len(_LOADED) :]
+    return ScriptReport(output)
 
 
 def _revert(running: PodProcess) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
+from drkit.common.config.command_section import VerifyConfig
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.sources.commands.command_source import check_command
 from drkit.sources.commands.dump_step import LoadedDump
@@ -89,7 +90,7 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
     (loss,) = detect_shrinkage(small, {"earlier": kind_of(full).measure(full)}, (), partial=())
     assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
     mismatched = small.replace(details=full.details)
-    assert verify_source(pod.vault, mismatched) == ContentReport(("orders: found 2, expected 100",))
+    assert verify_source(pod.vault, mismatched) == ContentReport(("orders has 2 of 100 rows",))
     assert pod.restore(mismatched, accept_data_loss=True) == ["orders has 2 of 100 rows"]
 
 
@@ -114,8 +115,10 @@ def test_only_a_database_server_covers_its_claim(pod: CommandPod, tmp_path: Path
 
 
 def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:
-    def check(program: str) -> str:
-        return check_command(pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod))
+    def check(program: str) -> object:
+        return check_command(
+            pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod), VerifyConfig()
+        )
 
     assert check("cat") == "container db of pod db-5f7-x"
     with pytest.raises(SourceFailed, match="none of these programs: no-dump"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import subprocess
 import tempfile
@@ -13,6 +14,7 @@ from typing import Any, cast
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.command_section import CommandSourceConfig
+from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.commands.dump_step import LoadDump, LoadedDump
@@ -22,7 +24,7 @@ from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution
 from tests.support.restore.step_runner import PARTIAL, StepRunner, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
-from tests.support.vault.verify_source import verify_source
+from tests.support.vault.verify_source import ContentReport, verify_source
 from tests.support.waiting import until
 
 PODS, SERVICES = resource("pods", "Pod"), resource("services", "Service")
@@ -37,6 +39,7 @@ class CommandPod:
         self.env = {"PATH": os.environ["PATH"], "TMPDIR": str(self.scratch), "HOME": str(directory)}
         self.cut_after: int | None = None
         self.cuts = 0
+        self.commands: list[Sequence[str]] = []
         self.earlier_results: dict[str, Any] = {}
         self.warnings: list[str] = []
         owner = {"kind": "ReplicaSet", "name": "db-5f7", "controller": True}
@@ -62,6 +65,7 @@ class CommandPod:
         self, _: str, __: str, ___: str, argv: Sequence[str], *, stdin: bool = False
     ) -> Iterator[LocalExecution]:
         """Start a program as the client and a container runtime do."""
+        self.commands.append(argv)
         command, pipe = argv if stdin else terminate_on_eof(argv), subprocess.PIPE
         with (
             tempfile.TemporaryFile() as errors,
@@ -84,13 +88,27 @@ class CommandPod:
         return CommandSource(CommandSourceConfig(workload="shop/db", **settings), cast("Any", self))
 
     def back_up(self, **settings: Any) -> SourceEntry:
-        """Back up and verify."""
         self.vault = MemoryVault("cluster")
-        entry = store_source(self.vault, self.source(**settings))
-        report = verify_source(self.vault, entry)
-        assert report is not None
-        assert not report.problems
-        return entry
+        return store_source(self.vault, self.source(**settings))
+
+    def edit_dump(self, entry: SourceEntry, changes: dict[bytes, bytes]) -> SourceEntry:
+        """Return the entry of a dump that the server had written with these changes."""
+        with self.vault.open(entry.archive) as reader:
+            dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
+        for old, new in changes.items():
+            assert old in dump
+            dump = dump.replace(old, new)
+        with MemoryStream(dump) as stream:
+            self.vault.store("edited", stream, file_name=entry.path)
+        return entry.replace(archive="edited", size=len(dump), sha256=hashlib.sha256(dump).hexdigest())
+
+    def verify(self, entry: SourceEntry) -> ContentReport:
+        """Load a dump into a scratch server that has the pod's programs."""
+        return verify_source(
+            self.vault,
+            entry,
+            verify={"bin_dirs": self.env["PATH"].split(":")[:1] if entry.details.get("server") else []},
+        )
 
     def restore(
         self,

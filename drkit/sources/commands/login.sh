@@ -1,0 +1,54 @@
+# Finding the credentials of a database server. Precedes the preset, which defines log_in and accepts.
+# drkit sets $configured_user, $configured_variable, $configured_FILE and $configured_port from the entry in drkit.yaml.
+tried= has_password=
+
+# Lists have one item per line.
+IFS='
+'
+
+# The server's options in the pod's spec, as lines "NAME VALUE". They arrive on stdin, because one may be a password.
+options=
+while read -r line && [ "$line" ]; do options=$options$line$IFS; done
+
+# Print the first variable that is set, directly or as a file: NAME_FILE, or FILE__NAME in linuxserver's images.
+first_variable() {
+    for name; do
+        eval "value=\$$name file=\${${name}_FILE:-\$FILE__$name}"
+        if [ "$value" ]; then printf %s "$value"; return; fi
+        if [ -r "$file" ]; then cat "$file"; return; fi
+    done
+}
+
+# Print the last value of an option, without quotes. The value $NAME stands for a variable.
+option() {
+    value=$(printf '%s\n' "$options" | sed -n "s/^[[:space:]]*$1[[:space:]][[:space:]]*//p" |
+        sed -e '$!d' -e 's/[[:space:]]*$//' -e '/^".*"$/{s/^"//;s/"$//;s/\\\(.\)/\1/g;b' -e '}' -e "s/^'\(.*\)'\$/\1/")
+    case $value in \$*[!A-Za-z0-9_]*) ;; \$[A-Za-z_]*) eval "value=\${${value#?}:-\$value}" ;; esac
+    printf %s "$value"
+}
+
+# Print the first argument that is a port. Kubernetes sets REDIS_PORT to a URL if a Service is called redis.
+first_port() {
+    for number in "$configured_port" "$@"; do
+        case $number in '' | 0 | *[!0-9]*) ;; *) echo "$number"; return ;; esac
+    done
+}
+
+# Succeed with the first of these variables whose value the server accepts as $password.
+try_variables() {
+    for variable; do
+        password=$(first_variable "$variable")
+        [ "$variable" = configured ] || tried="$tried$variable, "
+        [ "$password" ] || continue
+        has_password=yes
+        if accepts; then return 0; fi
+    done
+    password=
+    return 1
+}
+
+# $reply is the server's last answer, and $1 names the other attempts.
+login_failed() {
+    printf '%s\n' "$reply" >&2
+    fail "cannot log in: tried ${tried}each also with _FILE, $1; set user, password_env, password_file or port in its entry of command_sources" 126
+}

@@ -1,0 +1,238 @@
+"""What a database server has accepted comes back, and what it refuses is named. The servers are real."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from drkit.common.errors import SourceFailed
+from drkit_lab.ports import free_port
+from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
+from tests.support.vault.verify_source import ContentReport
+
+pytestmark = pytest.mark.slow
+
+AWKWARD = """
+CREATE DATABASE app; USE app; SET GLOBAL log_bin_trust_function_creators = 1, SESSION innodb_strict_mode = 0;
+CREATE TABLE files (body LONGBLOB); INSERT INTO files VALUES (REPEAT('x', 9000000));
+CREATE TABLE orders (id INT, fax INT, weight FLOAT, KEY (id)); INSERT INTO orders VALUES (1, 1, 1234567), (2, 2, 0.5);
+/*!80400 SET restrict_fk_on_non_standard_key = 0 */;
+CREATE TABLE items (id INT, FOREIGN KEY (id) REFERENCES orders (id));
+CREATE VIEW forgotten AS SELECT fax FROM orders; ALTER TABLE orders DROP fax;
+CREATE DEFINER = former@localhost VIEW orphan AS SELECT id FROM orders;
+CREATE USER app@localhost IDENTIFIED BY 'app'; GRANT SELECT ON orders TO app@localhost;
+CREATE DEFINER = app@localhost FUNCTION twice(n INT) RETURNS INT RETURN n /* why */ * 2;
+GRANT EXECUTE ON FUNCTION twice TO app@localhost;
+CREATE DEFINER = app@localhost VIEW a_base AS SELECT twice(id) AS doubled FROM orders;
+GRANT SELECT ON a_base TO app@localhost;
+CREATE DEFINER = app@localhost VIEW b_report AS SELECT SUM(doubled) AS total FROM a_base;
+CREATE TABLE dropped (id INT); GRANT SELECT ON dropped TO app@localhost; DROP TABLE dropped;
+CREATE EVENT nightly ON SCHEDULE EVERY 1 DAY DO DELETE FROM orders WHERE id < 0;
+/*M! CREATE TABLE prices (cents INT) WITH SYSTEM VERSIONING */; /*M! INSERT INTO prices VALUES (100) */;
+/*M! UPDATE prices SET cents = 200 */; /*M! GRANT SELECT ON app.prices TO PUBLIC */;
+/*M! INSTALL SONAME 'auth_ed25519' */; /*M! CREATE USER modern IDENTIFIED VIA ed25519 USING PASSWORD('x') */;
+"""
+STRICT = """SET GLOBAL sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES,TRADITIONAL', GLOBAL autocommit = 0
+    /*M! , GLOBAL innodb_force_primary_key = 1 */ /*!80013 , GLOBAL sql_require_primary_key = 1 */"""
+STATE = """USE app; SELECT MD5(body) FROM files; SELECT * FROM b_report;
+SELECT event_name FROM information_schema.events;
+SELECT routine_definition FROM information_schema.routines WHERE routine_schema = 'app';
+SELECT @@max_allowed_packet, @@event_scheduler /*M! , @@innodb_force_primary_key */;
+/*M! SELECT cents FROM prices FOR SYSTEM_TIME ALL ORDER BY 1 */; /*M! SHOW GRANTS FOR PUBLIC */;
+/*M! SHOW GRANTS FOR modern */"""
+
+
+@pytest.fixture
+def pod(tmp_path: Path) -> Iterator[CommandPod]:
+    with command_pod(tmp_path) as running:
+        yield running
+
+
+def use_busybox(pod: CommandPod) -> None:
+    """Give the pod the shell and the tools of an Alpine image."""
+    (tools := pod.scratch.with_name("busybox")).mkdir()
+    pod.run("busybox", "--install", "-s", str(tools))
+    pod.env["PATH"] = f"{tools}:{pod.env['PATH']}"
+
+
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: str) -> None:
+    sql = partial(run_sql, pod, preset)
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, preset, tmp_path / "old"):
+        sql(AWKWARD + STRICT)
+        before, entry = sql(STATE), pod.back_up(preset=preset)
+    assert "the view app.forgotten is left out" in str(entry.details["warnings"])
+    assert "rounds `app`.`orders`.`weight`" in str(entry.details["warnings"])
+    verified = pod.verify(entry)
+    assert (verified.problems, verified.refused, verified.warnings) == ((), (), ())
+    with sql_server(pod, preset, tmp_path / "new"):
+        sql(STRICT)
+        assert not pod.restore(entry)
+        assert sql(STATE) == before
+    assert "grant of `app`.`dropped`" in pod.warnings[0]
+
+
+def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
+    sql = partial(run_sql, pod, "mariadb")
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, "mariadb", tmp_path / "data"):
+        sql("""CREATE DATABASE a; CREATE TABLE a.bad (n TINYINT) SELECT 1 n; CREATE TABLE a.t SELECT 'a' n;
+            CREATE DATABASE b CHARACTER SET koi8r; CREATE TABLE b.t SELECT 'b' n;
+            CREATE DATABASE c; CREATE TABLE c.t SELECT 'c' n""")
+        entry = pod.edit_dump(pod.back_up(preset="mariadb"), {b"tinyint": b"hunter2", b"SET koi8r": b"SET other"})
+        verified = pod.verify(entry)
+        assert verified.problems == ("a.bad has none of 1 rows", "b.t has none of 1 rows")
+        assert [item.partition(":")[0] for item in verified.refused] == [
+            "table `bad` in database `a`",
+            "database `b`",
+            "table `t` in database `b`",
+        ]
+        use_busybox(pod)
+        assert pod.restore(entry)[0].endswith("the previous data is in place")
+        assert sql("SELECT * FROM a.bad, b.t") == "1\tb"
+        sql("DROP DATABASE a; DROP DATABASE b; DROP DATABASE c")
+        assert pod.restore(entry)[:-1] == [f"the server refused {item}" for item in verified.refused]
+        assert sql("SELECT * FROM a.t, c.t") == "a\tc"
+    assert "hunter2" not in str(verified)
+
+
+@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
+def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str) -> None:
+    sql, file = partial(run_sql, pod, preset), tmp_path / "password"
+    file.write_text(PASSWORD)
+    with sql_server(pod, preset, tmp_path / "data"):
+        sql("""CREATE DATABASE app; CREATE TABLE app.t SELECT 1; CREATE DATABASE other; CREATE TABLE other.t SELECT 1;
+            CREATE USER app IDENTIFIED BY 'app'; GRANT ALL ON app.* TO app; CREATE DEFINER = app VIEW app.v AS SELECT 1;
+            CREATE USER admin IDENTIFIED BY 'admin'; GRANT ALL ON *.* TO admin""")
+        plain = pod.env | {"MYSQL_USER": "app", "MYSQL_PASSWORD": "app"}
+        for variables, settings in (
+            ({"FILE__MYSQL_ROOT_PASSWORD": str(file), "MARIADB_ROOT_PASSWORD": "stale"}, {}),
+            ({"MARIADB_ROOT_USER": "admin", "MARIADB_ROOT_PASSWORD": "admin"}, {}),
+            ({"OWN": "admin"}, {"user": "admin", "password_env": "OWN"}),
+            ({}, {"password_file": str(file)}),
+        ):
+            pod.env = plain | variables
+            assert pod.back_up(preset=preset, **settings).details["counts"] == {"app.t": 1, "other.t": 1}
+        pod.env = plain | {"MYSQL_ROOT_PASSWORD": "stale"}
+        with pytest.raises(SourceFailed, match=r"tried .*MYSQL_ROOT_PASSWORD.*password_env"):
+            pod.back_up(preset=preset)
+        pod.env = plain
+        entry = pod.back_up(preset=preset)
+        assert "only the databases of app@%" in entry.details["warnings"][0]
+        assert pod.verify(entry) == ContentReport()
+        sql("INSERT INTO app.t VALUES (2)")
+        assert not pod.restore(entry)
+        assert sql("SELECT * FROM app.t, app.v") == "1\t1"
+        (tmp_path / ".my.cnf").write_text("[client]\nuser=admin\npassword=admin\n")
+        assert "other.t" in pod.back_up(preset=preset).details["counts"]
+
+
+def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
+    (tmp_path / "own.conf").write_text('# requirepass no\nrequirepass "s3cret"\n')
+    container = pod.pod["spec"]["containers"][0]
+    with redis_server(pod, "--requirepass", "s3cret"):
+        use_busybox(pod)
+        plain = pod.env
+        with pytest.raises(SourceFailed, match=r"tried .*REDIS_PASSWORD.*password_env"):
+            pod.back_up(preset="redis")
+        for variables, arguments in (
+            ({"REDIS_HOST_PASSWORD": "s3cret", "REDIS_PASSWORD": "stale"}, []),
+            ({"REDIS_ARGS": "--requirepass s3cret --save 60 1"}, []),
+            ({"OWN": "s3cret"}, ["--requirepass", "$(OWN)"]),
+            ({"OWN": "s3cret"}, ["sh", "-c", 'exec redis-server --requirepass "${OWN}"']),
+            ({}, ["--requirepass s3cret"]),
+            ({}, [f"{tmp_path}/own.conf"]),
+        ):
+            pod.env, container["args"] = plain | variables, arguments
+            assert "s3cret" not in str([pod.back_up(preset="redis").details, pod.commands])
+
+
+def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Path) -> None:
+    key, port = f"{tmp_path}/key", str(free_port())
+    pod.run(
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ed25519",
+        "-nodes",
+        "-subj",
+        "/CN=db",
+        "-keyout",
+        key,
+        "-out",
+        f"{key}.crt",
+    )
+    options = ["--port", "0", "--tls-port", port, "--tls-cert-file", f"{key}.crt", "--tls-key-file", key]
+    options += ["--tls-ca-cert-file", f"{key}.crt", "--tls-replication", "yes", "--tls-auth-clients", "no"]
+    options += ["--user", "default", "off", "--user", "app", "on", ">pw", "~*", "+@all"]
+    pod.pod["spec"]["containers"][0]["args"] = options
+    pod.env |= {"REDIS_USERNAME": "app", "REDIS_PASSWORD": "pw"}
+    cli = ("redis-cli", "-p", port, "--tls", "--insecure", "--user", "app", "--pass", "pw")
+    with redis_server(pod, *options):
+        pod.run(*cli, stdin="xadd jobs 1-1 k v\nxgroup create jobs workers 0\nselect 5\nset a 1\n")
+        entry = pod.back_up(preset="redis")
+        pod.run(*cli, "flushall")
+        use_busybox(pod)
+        assert not pod.restore(entry)
+        assert "workers" in pod.run(*cli, "xinfo", "groups", "jobs")
+        assert pod.run(*cli, "-n", "5", "get", "a") == "1"
+
+
+def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tmp_path: Path) -> None:
+    """The oplog of a dump starts with the last write before it."""
+    (tmp_path / "views").mkdir()
+    (tmp_path / "views/report.metadata.json").write_text('{"options": {"viewOn": "orders", "pipeline": []}}')
+    with mongo_server(pod, tmp_path / "old", replica_set=True) as login:
+        pod.run("mongoimport", *login, stdin='{"_id":1}')
+        pod.run("mongorestore", *login[:-1], f"{tmp_path}/views")
+        entry = pod.back_up(preset="mongodb")
+    with mongo_server(pod, tmp_path / "new", replica_set=True) as login:
+        assert not pod.restore(entry)
+        assert pod.run("mongoexport", *login[:-1], "-creport") == '{"_id":1}'
+
+
+def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
+    (tmp_path / "schema").mkdir()
+    for name, metadata in {
+        "indexed": '{"indexes": [{"name": "n", "key": {"n": 1}, "sparse": true}]}',
+        "odd": '{"options": {"collation": {"locale": "fr_CA"}}}',
+        "validated": '{"options": {"validator": {"newer": {"$exists": true}}}}',
+    }.items():
+        (tmp_path / f"schema/{name}.metadata.json").write_text(metadata)
+    with mongo_server(pod, tmp_path / "old", replica_set=False) as login:
+        pod.run("mongorestore", *login[:-1], f"{tmp_path}/schema")
+        for name in ("indexed", "validated"):
+            pod.run("mongoimport", *login[:-1], f"-c{name}", "--bypassDocumentValidation", stdin='{"n":1}{"n":1}')
+        entry = pod.edit_dump(pod.back_up(preset="mongodb"), {b"sparse": b"unique", b"fr_CA": b"xx_XX"})
+    refused = pod.verify(entry).refused
+    assert [item.partition(":")[0] for item in refused] == ["collection shop.odd", "indexes of shop.indexed"]
+    with mongo_server(pod, tmp_path / "new", replica_set=False):
+        assert pod.restore(entry)[:2] == [f"the server refused {item}" for item in refused]
+        assert pod.result.records == 4
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+def test_sqlite_with_old_rows_and_another_page_size_comes_back(pod: CommandPod, tmp_path: Path, in_use: bool) -> None:
+    path = tmp_path / "db"
+    with closing(sqlite3.connect(path)) as app:
+        app.executescript("""PRAGMA page_size = 1024; CREATE TABLE t (a, b); INSERT INTO t VALUES (NULL, -1);
+            PRAGMA writable_schema = ON;
+            UPDATE sqlite_master SET sql = 'CREATE TABLE t (a NOT NULL, b CHECK (b > 0))'""")
+    entry = pod.back_up(preset="sqlite", path=str(path))
+    assert pod.verify(entry) == ContentReport()
+    path.unlink()
+    with closing(sqlite3.connect(path)) as app:
+        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (a, b)")
+        if not in_use:
+            app.close()
+        assert not pod.restore(entry)
+    with closing(sqlite3.connect(path)) as app:
+        assert app.execute("SELECT * FROM t").fetchall() == [(None, -1)]

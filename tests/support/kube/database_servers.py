@@ -1,0 +1,129 @@
+"""Real MariaDB, MySQL, MongoDB and Redis servers for a ``CommandPod``."""
+
+from __future__ import annotations
+
+import getpass
+import socket
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
+from drkit_lab.ports import free_port
+from tests.support.kube.command_pod import CommandPod
+from tests.support.waiting import until
+
+PASSWORD = """p'a"s $w#rd"""
+MARIADB = (
+    *("mariadb-server-core", "mariadb-server", "mariadb-client-core", "mariadb-client"),
+    *("liburing2", "libpmem1", "libndctl6", "libdaxctl1", "libnuma1", "libkmod2", "libncurses6", "libedit2", "libaio1"),
+)
+
+
+@contextmanager
+def server(pod: CommandPod, ready: str, *argv: str) -> Iterator[Path]:
+    """Run a server until the block ends, then kill it. Yield its log."""
+    log = pod.scratch / "server.log"
+    with log.open("wb") as output, subprocess.Popen(argv, env=pod.env, stdout=output, stderr=output) as child:
+        try:
+            until(lambda: ready in log.read_text() or child.poll() is not None, 300, 0.1)
+            assert child.poll() is None, log.read_text()
+            yield log
+        finally:
+            child.kill()
+
+
+def use_programs(pod: CommandPod, prefix: Path) -> None:
+    pod.env["PATH"] = f"{prefix}/bin:{prefix}/sbin:/usr/bin:/bin"
+
+
+@contextmanager
+def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
+    options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
+    if preset == "mysql":
+        use_programs(pod, ensure_conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
+        pod.run("mysqld", *options, "--initialize-insecure")
+        options += ["--mysqlx=OFF", "--gtid-mode=ON", "--enforce-gtid-consistency"]
+    else:
+        if debian_mirror() is None:
+            pytest.skip("MariaDB comes from Debian")
+        root = ensure_debian_files("mariadb-10.11", MARIADB, "bookworm")
+        use_programs(pod, root / "usr")
+        pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
+        options.append(f"--basedir={root}/usr")
+        pod.run("mariadb-install-db", *options, "--auth-root-authentication-method=normal", "--skip-test-db")
+    port = pod.env["MYSQL_PORT_NUMBER"] = str(free_port())
+    pod.env["MYSQL_UNIX_PORT"] = str(pod.scratch / "s")
+    with server(pod, "ready for connections", f"{preset}d", *options, "--bind-address=127.0.0.1", f"--port={port}"):
+        quoted = PASSWORD.replace("'", "''")
+        pod.run(preset, "-uroot", stdin=f"ALTER USER root@localhost IDENTIFIED BY '{quoted}'")
+        yield
+
+
+def bson(document: dict[str, object]) -> bytes:
+    """Encode strings, lists and documents: the packages have no MongoDB shell."""
+    body = b""
+    for key, value in document.items():
+        if isinstance(value, str):
+            body += b"\2%b\0%b%b\0" % (key.encode(), struct.pack("<i", len(value) + 1), value.encode())
+        elif isinstance(value, list):
+            body += b"\4%b\0%b" % (key.encode(), bson({str(index): item for index, item in enumerate(value)}))
+        else:
+            assert isinstance(value, dict)
+            body += b"\3%b\0%b" % (key.encode(), bson(value))
+    return struct.pack("<i", len(body) + 5) + body + b"\0"
+
+
+def mongo_command(port: int, **command: object) -> bool:
+    document = bson({**command, "$db": "admin"})
+    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as reply:
+        connection.sendall(struct.pack("<5ib", len(document) + 21, 1, 0, 2013, 0, 0) + document)  # OP_MSG
+        return b"\1ok\0" + struct.pack("<d", 1) in reply.read(int.from_bytes(reply.read(4), "little") - 4)
+
+
+@contextmanager
+def mongo_server(pod: CommandPod, data: Path, *, replica_set: bool) -> Iterator[list[str]]:
+    use_programs(pod, ensure_conda_environment("mongodb-8.0", ["mongodb 8.0.*", "mongo-tools 100.13.*"]))
+    port = free_port()
+    pod.env |= {
+        "MONGO_INITDB_ROOT_USERNAME": "admin",
+        "MONGO_INITDB_ROOT_PASSWORD": PASSWORD,
+        "MONGODB_PORT_NUMBER": str(port),
+    }
+    data.mkdir()
+    (data / "key").touch(0o600)
+    (data / "key").write_text("sharedkey")
+    options = ["--replSet=rs", f"--keyFile={data}/key"] if replica_set else ["--auth"]
+    with server(
+        pod, "Waiting for connections", "mongod", f"--dbpath={data}", f"--port={port}", "--nounixsocket", *options
+    ):
+        assert not replica_set or mongo_command(port, replSetInitiate={})
+        until(lambda: mongo_command(port, createUser="admin", pwd=PASSWORD, roles=["root"]), every=0.2)
+        yield [
+            f"--host=127.0.0.1:{port}",
+            "-uadmin",
+            f"--password={PASSWORD}",
+            "--authenticationDatabase=admin",
+            "-dshop",
+            "-corders",
+        ]
+
+
+def run_sql(pod: CommandPod, preset: str, script: str) -> str:
+    return pod.run(
+        preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N", "--comments", stdin=script
+    )
+
+
+@contextmanager
+def redis_server(pod: CommandPod, *options: str) -> Iterator[tuple[str, ...]]:
+    """Yield the command of its client."""
+    use_programs(pod, ensure_conda_environment("redis-7.4", ["redis-server 7.4.*"]))
+    port = pod.env["REDIS_PORT_NUMBER"] = str(free_port())
+    defaults = ["--bind", "127.0.0.1", "--port", port, "--dir", pod.env["HOME"], "--repl-diskless-sync-delay", "0"]
+    with server(pod, "Ready to", "redis-server", *defaults, *options):
+        yield "redis-cli", "-p", port
