@@ -24,9 +24,13 @@ from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
-from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
-from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS, WalSpool
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS
 from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.sources.postgres.wal.wal_spool import WalSpool
+from drkit.sources.postgres.wal.wal_windows import (
+    recovery_windows,
+)
 from drkit.vault.borg import open_vaults
 from drkit_lab import postgres
 

@@ -4,6 +4,7 @@ Each loss has a name, so that accepting one never accepts another:
 
 - ``rollback/VAULT``: the vault was restored from an older copy. Borg refuses it until then.
 - ``missing/POINT`` or ``missing/wal``: sealed archives were deleted or changed. Pruning stops until then.
+- ``history/SERVER``: a server was replaced or went back in time. Restores ask which state to use until then.
 - ``shrinkage/POINT``: a source lost half of its content. Retention keeps the last point with the data until then.
 """
 
@@ -29,8 +30,8 @@ from drkit.vault.points.missing_archives import MissingArchive, recorded_archive
 from drkit.vault.points.point import Point
 from drkit.vault.site import Site
 
-ROLLBACK, MISSING, SHRINKAGE = "rollback", "missing", "shrinkage"
-_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE})(/.+)?|{MISSING}/.+")
+ROLLBACK, MISSING, SHRINKAGE, HISTORY = "rollback", "missing", "shrinkage", "history"
+_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|{MISSING}/.+")
 """Missing archives may be an attack, so they cannot be accepted all at once."""
 
 
@@ -58,7 +59,11 @@ def list_losses(site: Site, names: Sequence[str], reporter: Reporter) -> LossRep
     if names:
         losses = _find_named(site, names, reporter)
     else:  # a vault that was rolled back cannot be read for other losses
-        losses = [*_rollbacks(site, "", reporter)] or [*_missing(site, reporter), *_shrinkage(site, "", reporter)]
+        losses = [*_rollbacks(site, "", reporter)] or [
+            *_missing(site, reporter),
+            *_shrinkage(site, "", reporter),
+            *_histories(site, "", reporter),
+        ]
     return LossReport(accepted=False, losses=[loss.finding for loss in losses])
 
 
@@ -87,7 +92,7 @@ def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_L
     for name in names:
         if not _NAME.fullmatch(name):
             raise UsageError(
-                f"{name}: expected shrinkage/POINT, missing/POINT or rollback/VAULT",
+                f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER or rollback/VAULT",
                 "list the losses: drkit accept-loss",
             )
         cause, _, subject = name.partition("/")
@@ -95,6 +100,8 @@ def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_L
             losses += _rollbacks(site, subject, reporter)
         elif cause == SHRINKAGE:
             losses += _shrinkage(site, subject, reporter)
+        elif cause == HISTORY:
+            losses += _histories(site, subject, reporter)
     if missing := {name for name in names if name.startswith(MISSING)}:
         losses += [loss for loss in _missing(site, reporter) if loss.name in missing]
         if unknown := sorted(name.partition("/")[2] for name in missing - {loss.name for loss in losses}):
@@ -128,6 +135,14 @@ def _missing(site: Site, reporter: Reporter) -> Iterator[_Loss]:
         if damage := continuous.damage(SystemClock().now()):
             message = "; ".join(dict.fromkeys(damage.values()))
             yield _Loss(f"{MISSING}/{continuous.name}", message, consequence, partial(continuous.accept, damage))
+
+
+def _histories(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
+    consequence = "this makes restores use the present server's data, and lets retention delete the earlier history"
+    for continuous in continuous_archives(site, reporter):
+        for change in continuous.changed_histories():
+            if name in {"", change.name}:
+                yield _Loss(f"{HISTORY}/{change.name}", change.message, consequence, change.accept)
 
 
 def _accept_missing(site: Site, archives: Iterable[MissingArchive], reporter: Reporter) -> None:

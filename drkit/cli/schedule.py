@@ -152,7 +152,7 @@ def archive(
             archive_forever(continuous_archives(site, progress))
     statuses = read_continuous_status(site, reporter())
     if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
-        raise SourceFailed("\n".join(problems), "drkit check")
+        raise SourceFailed("\n".join(problems), next(status.hint for status in statuses if status.problem))
     if as_json:
         show_json({"continuous": statuses})
     else:

@@ -77,10 +77,12 @@ def accept_loss(
 
     missing/POINT, missing/wal: archives were deleted or changed, and pruning may continue. Run it where drkit prunes.
 
+    history/SERVER: you replaced, upgraded or rolled back a PostgreSQL server, and restores may use its present data.
+
     rollback/VAULT: you restored the vault from a snapshot, and give up later points. Run it once, with the signing key,
     before the next backup. If you did not restore it yourself, first read: drkit runbook vault-rolled-back
 
-    shrinkage or rollback alone means all that this machine sees.
+    shrinkage, history or rollback alone means all that this machine sees.
     """
     from drkit.backup.accept_loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
     from drkit.vault.site import open_site

@@ -39,6 +39,11 @@ def format_timestamp_ms(moment: datetime) -> str:
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
+def format_timestamp_exact(moment: datetime) -> str:
+    """Format a time as RFC 3339 in UTC with microseconds, which tell one commit from the next."""
+    return moment.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
 def parse_timestamp(text: str) -> datetime:
     """Parse an ISO 8601 time and convert it to UTC. A time without a zone is taken as UTC.
 

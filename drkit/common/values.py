@@ -21,6 +21,8 @@ Timestamp = Annotated[datetime, AfterValidator(to_utc), PlainSerializer(format_t
 """A time in UTC. In JSON it has whole seconds."""
 PreciseTimestamp = Annotated[datetime, AfterValidator(to_utc), PlainSerializer(format_timestamp_ms, str)]
 """A time in UTC. In JSON it has milliseconds."""
+ExactTimestamp = Annotated[datetime, AfterValidator(to_utc)]
+"""A time in UTC. In JSON it has microseconds."""
 
 
 class Value(BaseModel):

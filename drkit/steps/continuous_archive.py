@@ -6,7 +6,7 @@ import queue
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import NoReturn, Protocol
+from typing import NamedTuple, NoReturn, Protocol
 
 from drkit.common.values import Timestamp, Value
 from drkit.steps.finding_log import FindingLog
@@ -20,6 +20,15 @@ class ContinuousStatus(Value):
     periods: tuple[tuple[Timestamp, Timestamp], ...] = ()
     lag_seconds: int | None = None
     problem: str = ""
+    hint: str = "drkit check"
+
+
+class ChangedHistory(NamedTuple):
+    """A server that does not continue its archived history. ``accept`` records in the vault that this was intended."""
+
+    name: str
+    message: str
+    accept: Callable[[], None]
 
 
 class StreamBackup(Value):
@@ -61,6 +70,8 @@ class ContinuousArchive(Protocol):
     def accept(self, damage: Mapping[str, str]) -> None:
         """Stop reporting this damage on this machine."""
         ...
+
+    def changed_histories(self) -> Sequence[ChangedHistory]: ...
 
 
 def archive_forever(archives: Sequence[ContinuousArchive]) -> NoReturn:

@@ -20,15 +20,16 @@ from drkit.common.streams import MemoryStream
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
-from drkit.sources.postgres.wal import wal_archiver, wal_maintenance
-from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
-from drkit.sources.postgres.wal.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
+from drkit.sources.postgres.wal import wal_archiver, wal_maintenance, wal_spool
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.steps.request import RestoreRequest
+from drkit.sources.postgres.wal.wal_spool import WalSpool
+from drkit.sources.postgres.wal.wal_windows import (
+    recovery_windows,
+)
 from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import open_vaults
-from drkit.vault.points.catalog import Catalog
 from drkit_lab import packages
 from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.archived_server import Shop, shop
@@ -93,7 +94,8 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     shutil.rmtree(site.path / "vault-wal")
     site.run("schedule", "archive", "--check", expect=3)
     site.run("restore", "--to", "spare", "--at", datetime.now(UTC).isoformat(), expect=15)
-    assert "no archived WAL" in site.run("restore", "--to", "spare").err
+    assert "no archived WAL" in site.run("restore", "--to", "spare", expect=15).err
+    site.run("restore", "--to", "spare", "--accept-data-loss")
     assert shop.restored() == ["last"]
     site.run("backup", "--reopen")
     shop.write("open again")
@@ -116,7 +118,7 @@ def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop)
     shutil.rmtree(shop.site.path / "vault-wal")
     shop.site.run("restore", "--to", "spare", "--at", (datetime.now(UTC) + timedelta(seconds=1)).isoformat(), expect=15)
     assert "--accept-data-loss" in shop.site.run("restore", "--to", "spare", "--resume", expect=15).err
-    assert "later writes are missing" in shop.site.run("restore", "--to", "spare", "--resume", "--accept-data-loss").err
+    assert "data may be missing" in shop.site.run("restore", "--to", "spare", "--resume", "--accept-data-loss").err
     assert shop.restored() == ["in the dump"]
 
 
@@ -204,15 +206,16 @@ def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) ->
         after = shop.write("promoted")
         shop.write("last")
         until(running.store_batch)
-    assert back_up_stream(shop.archive, shop.stream)[1] is None
     assert shop.recovered() == ["replicated", "promoted", "last"]
     assert shop.recovered(after) == ["replicated", "promoted"]
     assert shop.recovered(before) == ["replicated", "lost in the failover"]
+    assert "a failover discarded the last commits of timeline 1" in shop.recovery().describe()[-1]
+    assert back_up_stream(shop.archive, shop.stream)[1] is not None
 
 
 def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
-    monkeypatch.setattr(wal_archiver, "MERGE_BATCHES", 3)
+    monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 3)
     monkeypatch.setattr(WalArchive, "days", 1)
     old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
     before, times = len(shop.records()), []
@@ -228,7 +231,7 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
     assert len(shop.archive.vaults["databases"].archives()) == 1
-    assert not shop.archive.audit(later)[1]
+    assert not shop.archive.audit(later).damage
     assert shop.recovered(times[2]) == ["a", "b", "c"]
     assert "behind" in wal_maintenance.continuous_status(shop.archive, later)[0].problem
 
@@ -258,13 +261,14 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     with pytest.raises(VerificationFailed, match="checksum"):
         shop.recovered()
     shutil.rmtree(WalSpool(shop.archive, "shop").directory)  # it has an intact copy
+    vault.delete(["shop.wal-copy", "shop.wal-forged"])
     for at in (None, window.end):
         with pytest.raises(VerificationFailed, match="nothing was changed"):
-            PointInTimeRecovery(shop.archive, RestoreRequest(at=at)).recover(Catalog())
-    accepted = PointInTimeRecovery(shop.archive, RestoreRequest(accept_data_loss=True))
-    assert accepted.recover(Catalog()) == []
-    assert "later writes are missing" in accepted.warnings[-1]
-    assert PointInTimeRecovery(shop.archive, RestoreRequest(only=("manifests",))).recover(Catalog()) == []
+            shop.recovery(at=at).recover()
+    accepted = shop.recovery(accept_data_loss=True)
+    assert accepted.recover() == []
+    assert "data may be missing" in accepted.warnings[-1]
+    assert shop.recovery(only=("manifests",)).recover() == []
 
 
 def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Shop) -> None:
@@ -286,8 +290,8 @@ def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> 
     back_up_stream(shop.archive, shop.stream)
     window = recovery_windows(shop.records())[0]
     image = scratch_image.format(major=shop.server.major)
-    base = window.base.model_copy(update={"server": window.base.server.model_copy(update={"image": image})})
-    with recover(shop.archive, replace(window, base=base), None) as server:
+    marks = [mark.replace(server=mark.server.replace(image=image)) for mark in window.marks]
+    with recover(shop.archive, replace(window, marks=marks), None) as server:
         assert server.scratch.client("pg_dump")[0] == "docker"
 
 
@@ -298,8 +302,8 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     shop.write("in the WAL")
     archive_now(shop.archive, shop.stream)
     monkeypatch.setattr(programs, "find_server_bin_dir", lambda *_: None)
-    recovery = PointInTimeRecovery(shop.archive, RestoreRequest())
-    points = recovery.recover(Catalog())
+    recovery = shop.recovery()
+    points = recovery.recover()
     assert not recovery.warnings
     assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
 

@@ -13,14 +13,11 @@ import pytest
 
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
 from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
-from drkit.steps.request import RestoreRequest
 from drkit.vault.borg import open_vaults
-from drkit.vault.points.catalog import Catalog
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until
@@ -45,7 +42,7 @@ def test_a_lost_slot_leaves_a_refused_gap_and_a_new_base_backup(shop: Shop) -> N
     assert back_up_stream(shop.archive, shop.stream)[1] is not None
     assert shop.recovered(datetime.now(UTC)) == ["a", "b", "c"]
     with pytest.raises(NoSuchPoint, match="in a gap"):
-        PointInTimeRecovery(shop.archive, RestoreRequest(at=in_gap)).recover(Catalog())
+        shop.recovery(at=in_gap).recover()
 
 
 def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
@@ -60,7 +57,7 @@ def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
 def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     archive_now(shop.archive, shop.stream)
     until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
-    monkeypatch.setattr(replication, "_MAX_SKEW_SECONDS", -1)
+    monkeypatch.setattr(replication, "MAX_SKEW_SECONDS", -1)
     with pytest.raises(PreflightFailed, match="clock differs"):
         archive_now(shop.archive, shop.stream)
     assert shop.sql(_SLOTS) == 1

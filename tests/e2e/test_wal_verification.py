@@ -15,10 +15,13 @@ from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.scratch.server import unpack_base_backup
 from drkit.sources.postgres.wal import wal_recovery
-from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, recovery_windows
 from drkit.sources.postgres.wal.wal_archiver import archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_verification import choose_time, compare_with_dump, verify_time
+from drkit.sources.postgres.wal.wal_windows import (
+    RecoveryWindow,
+    recovery_windows,
+)
 from tests.support.postgres.archived_server import Shop, shop
 
 pytestmark = pytest.mark.slow
@@ -77,8 +80,8 @@ def test_a_recovery_that_ends_before_its_time_fails(shop: Shop) -> None:
     """The marks claim that later commits were made by that time, as after a jump of the server's clock."""
     first, _ = _archive_writes(shop, "ab")
     (window,) = recovery_windows(shop.records())
-    *earlier, before, last = window.marks
-    marks = (*earlier, before.model_copy(update={"time": first}), last)
+    *earlier, last = window.marks
+    marks = (*(mark.replace(time=min(mark.time, first)) for mark in earlier), last)
     with pytest.raises(VerificationFailed, match=r"the recovery to .* ended at"):
         verify_time(shop.archive, [replace(window, marks=marks)], first)
 

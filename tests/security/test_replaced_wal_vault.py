@@ -8,8 +8,12 @@ from contextlib import closing
 import pytest
 
 from drkit.common.errors import NoRepository, VerificationFailed
-from drkit.sources.postgres.wal.wal_archive import WalArchive, chain_marks
+from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver
+from drkit.sources.postgres.wal.wal_windows import (
+    marks_of,
+    split_chains,
+)
 from drkit.vault.borg import open_vaults
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until
@@ -39,4 +43,4 @@ def test_archiver_refuses_a_replaced_vault_and_continues_with_its_own(shop: Shop
         original.rename(vault)
         written = shop.write("after the return")
         until(restarted.store_batch)
-    assert chain_marks(archive.read().streams["shop"], chain)[-1].time >= written
+    assert marks_of(split_chains(archive.read().records)[chain])[-1].time >= written

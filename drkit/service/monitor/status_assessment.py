@@ -141,7 +141,7 @@ def _check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:
         return
     for status in facts.continuous:
         if status.problem:
-            yield _risk(f"wal/{status.source}", f"{status.source}: {status.problem}", "drkit check")
+            yield _risk(f"wal/{status.source}", f"{status.source}: {status.problem}", status.hint)
 
 
 def _check_targets(facts: StatusFacts) -> Iterator[Finding]:

@@ -21,10 +21,18 @@ from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
-from drkit.sources.postgres.wal.wal_archive import WalArchive, WalRecord, recovery_windows, windows_for
+from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
+from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
+from drkit.sources.postgres.wal.wal_windows import (
+    WalRecord,
+    recovery_windows,
+    windows_for,
+)
+from drkit.steps.request import RestoreRequest
 from drkit.vault.points import signing
+from drkit.vault.points.catalog import Catalog
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
@@ -77,6 +85,12 @@ class Shop:
         window = windows_for(recovery_windows(self.records()), at)[0]
         with recover(self.archive, window, at) as server, server.scratch.dsn("shop").connect() as session:
             return [note for (note,) in session.execute(_NOTES)]
+
+    def recovery(self, **options: Any) -> PointInTimeRecovery:
+        """Return the first step of a restore that has no dumps."""
+        recovery = PointInTimeRecovery(self.archive, Catalog(), RestoreRequest(**options))
+        self.stack.callback(recovery.close)
+        return recovery
 
     def restored(self) -> list[str]:
         """Return the rows in the target, and drop it."""

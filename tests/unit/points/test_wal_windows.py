@@ -2,34 +2,45 @@
 
 from __future__ import annotations
 
+import struct
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from drkit.common.config.loader import parse_config
-from drkit.common.errors import PreflightFailed
-from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
-from drkit.sources.postgres.wal.wal_archive import (
+from drkit.common.progress import PlainReporter
+from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
+from drkit.sources.postgres.wal.wal_archiver import resume_segment
+from drkit.sources.postgres.wal.wal_format import WalReader
+from drkit.sources.postgres.wal.wal_history import DumpChoice, choose_recovery, find_divergence, read_history
+from drkit.sources.postgres.wal.wal_marks import ServerProfile, WalMark
+from drkit.sources.postgres.wal.wal_spool import WalSpool
+from drkit.sources.postgres.wal.wal_windows import (
     BaseBackup,
+    SegmentPiece,
+    StoredSegments,
     WalRecord,
     expired_records,
     recovery_windows,
-    resume_segment,
 )
-from drkit.sources.postgres.wal.wal_recovery import require_architecture
 from drkit_lab.rehearse import AttemptedWrite, account_for_writes
+from tests.support.vault.memory_vault import MemoryVault
 
 SEGMENT = 16 * 1024**2
 SERVER = ServerProfile(major=17, architecture="vax", superuser="postgres", settings={})
+CONFIG = parse_config(Path("drkit.yaml"), "vaults: {databases: {url: db, passphrase: {env: P}}}", Path)
 
 
 def mark(day: int, **changes: Any) -> WalMark:
     """Return a mark of a server that writes one segment a day."""
     time = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=day)
-    plain = WalMark(time=time, xid=day, lsn=day * SEGMENT + 100, timeline=1, system="1", segment_bytes=SEGMENT)
-    return plain.model_copy(update=changes)
+    lsn = day * SEGMENT + 100
+    plain = WalMark(time=time, floor=lsn, lsn=lsn, timeline=1, system="1", segment_bytes=SEGMENT, server=SERVER)
+    return plain.replace(sources={"database/shop": "shop"}, **changes)
 
 
 def record(name: str, day: int, **fields: Any) -> WalRecord:
@@ -37,11 +48,12 @@ def record(name: str, day: int, **fields: Any) -> WalRecord:
 
 
 def batch(day: int, suffix: str = "") -> WalRecord:
-    return record(f"wal {day}", day, files={mark(day).segment_name(day) + suffix: 100}, marks=(mark(day),))
+    piece = SegmentPiece(end=100, complete=not suffix)
+    return record(f"wal {day}", day, pieces={mark(day).segment_name(day): piece}, marks=(mark(day),))
 
 
 def base(day: int, parent: str = "") -> WalRecord:
-    backup = BaseBackup(vault="databases", archive="", start=mark(day), end=mark(day), server=SERVER, parent=parent)
+    backup = BaseBackup(vault="databases", archive="", start=mark(day), end=mark(day), parent=parent)
     return record(f"base {day}", day, base=backup)
 
 
@@ -60,28 +72,88 @@ def test_a_window_ends_at_a_missing_or_partial_segment(middle: list[WalRecord], 
     assert (window.end, window.has_gap) == (mark(last).time, last != 3)
 
 
+def test_a_segment_is_assembled_from_the_fewest_pieces_up_to_a_hole() -> None:
+    ranges = [(0, 10), (10, 20), (10, 30), (25, 40), (50, 60)]
+    records = [record(str(end), 1, pieces={"a": SegmentPiece(start=start, end=end)}) for start, end in ranges]
+    assert [item.name for item in StoredSegments(records).records_for("a")] == ["10", "30", "40"]
+
+
 @pytest.mark.parametrize(
-    ("now", "segment"),
+    ("now", "acknowledged", "segment"),
+    [(mark(9), 4 * SEGMENT, 4), (mark(9), 0, 3), (mark(9, timeline=2, history=((1, 2 * SEGMENT + 8),)), 0, 2)],
+)
+def test_stored_wal_is_compared_unless_the_slot_confirms_it(now: WalMark, acknowledged: int, segment: int) -> None:
+    stored = StoredSegments([batch(1), batch(2), batch(3)])
+    assert resume_segment(stored, mark(3), now, acknowledged) == mark(3).segment_name(segment)
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
     [
-        (mark(9), 3),
-        (mark(9, timeline=2, history=((1, 2 * SEGMENT + 8),)), 2),
-        (mark(9, system="recreated"), None),
-        (mark(2), None),
+        ({}, ""),
+        ({"timeline": 3, "history": ((1, 8), (2, 3 * SEGMENT))}, ""),
+        ({"timeline": 3, "history": ((1, 8), (2, 16))}, "went back"),
+        ({"lsn": 2 * SEGMENT}, "went back"),
+        ({"diverged": True}, "went back"),
+        ({"system": "2"}, "replaced"),
+        ({"timeline": 1, "history": ()}, "old primary"),
+        ({"successor": 3}, "old primary"),
+        ({"history": ((1, 16),)}, "another branch"),
+        ({"timeline": 3}, "another branch"),
     ],
 )
-def test_only_the_same_history_continues_a_chain(now: WalMark, segment: int | None) -> None:
-    assert resume_segment([batch(1), batch(2), batch(3, ".partial")], "a", now) == segment
+def test_only_the_same_history_continues_a_chain(changes: dict[str, Any], reason: str) -> None:
+    *earlier, later = (mark(day, timeline=2, history=((1, 8),)) for day in (2, 3, 9))
+    found = find_divergence(earlier, later.replace(**changes))
+    assert reason in found
+    assert bool(found) == bool(reason)
+
+
+@pytest.mark.parametrize(("restored_by", "alarms"), [("", 1), ("first", 1), ("second", 0)])
+def test_a_server_that_drkit_has_restored_is_no_alarm(restored_by: str, alarms: int) -> None:
+    old = record("old", 1, marks=(mark(1, restored_by="first"),))
+    new = record("new", 2, marks=(mark(2, system="2", restored_by=restored_by),)).replace(chain="b")
+    assert len(read_history(WalListing(records=[old, new]), "database/shop").changes) == alarms
+
+
+@pytest.mark.parametrize(
+    ("at", "dumped", "system", "reason"),
+    [(None, 5, "1", ""), (None, 5, "2", "another server"), (2, 1, "", "before its oldest base"), (1, 1, "", "")],
+)
+def test_a_dump_is_taken_without_asking_only_if_nothing_is_better(
+    at: int | None, dumped: int, system: str, reason: str
+) -> None:
+    history = read_history(WalListing(records=[batch(3), base(3)]), "database/shop")
+    dump = DumpChoice(point="P", time=mark(dumped).time, system=system)
+    choice = choose_recovery(history, CONFIG, mark(at).time if at else None, dump)
+    assert not choice.windows
+    assert [reason in loss.message for loss in choice.losses] == [True] * bool(reason)
+
+
+def test_the_archiver_keeps_only_the_records_of_its_spool() -> None:
+    spool = WalSpool(WalArchive(CONFIG, {"wal": MemoryVault()}, PlainReporter()), "shop")
+    chain = spool.chain("a", [*map(batch, range(1, 500)), batch(500, ".partial")])
+    chain.directory.mkdir(parents=True)
+    (chain.directory / f"{mark(500).segment_name(500)}.partial").touch()
+    chain.store(())
+    assert chain.records == [batch(500, ".partial")]
+
+
+@given(st.integers(0, 2**32 - 1), st.sampled_from([0, 1, 4, 5]), st.binary(min_size=1, max_size=200))
+def test_any_bytes_can_be_read_as_wal(
+    tmp_path_factory: pytest.TempPathFactory, length: int, manager: int, rest: bytes
+) -> None:
+    path = tmp_path_factory.mktemp("wal") / mark(1).segment_name(1)
+    path.write_bytes(struct.pack("<8xQ8xI13xB", SEGMENT, length, manager) + rest)
+    for entry in WalReader(path.parent, [path.name], mark(1)).entries(SEGMENT):
+        assert SEGMENT < entry.end <= 2 * SEGMENT
+        assert not ((entry.time or entry.database) and entry.is_intact)
 
 
 def test_retention_keeps_the_base_before_the_cutoff_and_its_parent() -> None:
     records = [*map(batch, range(1, 10)), base(1), base(3), base(4, "base 3"), base(6, "base 3"), base(9)]
     expired = expired_records(records, 2, mark(9).time)
     assert {item.name for item in expired} == {"base 1", "base 4", "wal 1", "wal 2"}
-
-
-def test_another_architecture_is_refused() -> None:
-    with pytest.raises(PreflightFailed, match="vax"):
-        require_architecture("shop", SERVER)
 
 
 @pytest.mark.parametrize(("continuous", "urls"), [("false", ["k3s-db"]), ("true", ["k3s-db", "k3s-wal"])])

@@ -41,6 +41,7 @@ cd /controller && mkdir -p run && chmod 700 data && touch data/postgresql.auto.c
 printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
 postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
   --hba_file=/controller/hba --autovacuum=off --max_logical_replication_workers=0 --max_prepared_transactions=200 \\
+  --min_wal_size=2GB --max_wal_size=2GB \\
   --ssl=on --ssl_cert_file=/tls/tls.crt --ssl_key_file=/tls/tls.key --ssl_ca_file=/tls/ca.crt
 exit $?
 """

@@ -1,49 +1,57 @@
 """Point-in-time recovery, the first step of a restore.
 
-Each selected stream is recovered in a scratch server and dumped into a new recovery point on this machine.
+Each selected server is recovered in a scratch server and dumped into a new recovery point on this machine. Whatever
+would give less than the user has asked for is a loss, and ``PointInTimeRecovery._settle`` is the only way past one.
 """
 
 from __future__ import annotations
 
-import hashlib
-import os
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Any
 
-from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
-from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
-from drkit.sources.postgres import final_backup
-from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
-from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
-from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
-from drkit.sources.postgres.dsn_databases import open_dump
-from drkit.sources.postgres.scratch.server import ScratchServer
-from drkit.sources.postgres.wal import wal_archive
-from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
-from drkit.sources.postgres.wal.wal_archiver import WalSpool, run_or_request
-from drkit.sources.postgres.wal.wal_maintenance import MAX_LAG_SECONDS, streams_with_source
-from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.common.config.sections import CnpgDatabase, Database, source_matches, source_names
+from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
+from drkit.common.redaction import mask
+from drkit.common.watchdog import Watchdog
+from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails
+from drkit.sources.postgres.restore import recovered_dumps
+from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
+from drkit.sources.postgres.wal.wal_history import (
+    MAX_LAG_SECONDS,
+    DumpChoice,
+    RecoveryChoice,
+    SourceHistory,
+    choose_recovery,
+    combine_losses,
+    last_existence,
+    locate_database,
+    predict_absence,
+    read_history,
+    refuse_absence,
+    refuse_fallback,
+)
+from drkit.sources.postgres.wal.wal_recovery import RecoveredServer, recover
+from drkit.sources.postgres.wal.wal_spool import audit_with_spools
+from drkit.sources.postgres.wal.wal_streams import source_of
+from drkit.sources.postgres.wal.wal_windows import windows_for
+from drkit.steps import restore_journal
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.step_results import RecoveredPoints
-from drkit.vault.points import archive_names
-from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.descriptor import OK, Descriptor, SourceEntry
-from drkit.vault.points.selection import matches_selector
-from drkit.vault.vault import ArchiveInput, ConfiguredVaults
+from drkit.vault.points import archive_names, signing
+from drkit.vault.points.catalog import Catalog, open_descriptor
+from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry
+from drkit.vault.points.selection import is_selected, select_newest
+from drkit.vault.vault import ConfiguredVaults
 
-_BLOCK_BYTES = 1024 * 1024
-_LIST_UNLOGGED_TABLES = (
-    "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
-)
+_ACCEPTED = "accepted, although data may be missing: "
 
 
 class RecoverFromWal(RecoveryStep):
@@ -56,294 +64,300 @@ class RecoverFromWal(RecoveryStep):
     """Also keep the files of CloudNativePG clusters, so that they can be cloned."""
 
     def preview(self, context: RestoreContext) -> list[str]:
-        return _start_recovery(context).describe(context.catalog)
+        return _start_recovery(context, earlier_errors=None).describe()
 
     def run(self, call: StepCall) -> RecoveredPoints:
-        context, recovery = call.context, _start_recovery(call.context)
+        context, earlier_errors = call.context, None
+        if context.request.accept_failures:
+            path = restore_journal.open_journal(context.plan.target, context.restore_id).path
+            entries = restore_journal.read_history(path).entries_of(restore_journal.StatusEntry)
+            earlier_errors = "\n".join(entry.error for entry in entries if entry.step == self.id)
+        recovery = _start_recovery(context, earlier_errors=earlier_errors)
         try:
-            points = recovery.recover(context.catalog, physical=self.keep_files)
+            points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
-            if context.plan.losses:
-                error.hint += "\ngive that option with --resume: at the start, it accepts only the plan's own losses"
+            if context.restore_id and context.request.accept_data_loss:
+                error.hint += "\ngive --accept-data-loss again with --resume: it was not given for this loss"
             raise
         for warning in recovery.warnings:
             call.warn(warning)
+        for source in recovery.omitted:
+            retry = f"drkit restore --to {context.plan.target} --only {source} --plan"
+            call.partial(source, reason="it was not recovered, and has no dump from before that time", retry=retry)
         return RecoveredPoints(recovered_points=tuple(point.id for point in points))
 
 
-def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
+def _start_recovery(context: RestoreContext, *, earlier_errors: str | None) -> PointInTimeRecovery:
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
     request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
-    return context.stack.enter_context(closing(PointInTimeRecovery(archive, request)))
-
-
-@dataclass(frozen=True)
-class _SelectedStream:
-    """A WAL stream, its usable windows in order of preference, and its database names by source."""
-
-    stream: str
-    windows: list[RecoveryWindow]
-    databases: dict[str, str]
-
-
-class PointInTimeRecovery:
-    """The recoveries for one restore. Dumps replace a failed recovery only with ``accept_data_loss``."""
-
-    def __init__(self, archive: WalArchive, request: RestoreRequest) -> None:
-        self._archive, self._request = archive, request
-        self._locks = ExitStack()
-        self.warnings: list[str] = []
-
-    def describe(self, catalog: Catalog) -> list[str]:
-        """Return what ``recover`` would do, and its warnings."""
-        lines = []
-        for choice in self._select_streams(catalog):
-            end = choice.windows[0].end
-            time = format_timestamp(min(end, self._request.at or end))
-            lines.append(f"{choice.stream} is first recovered to {time} from its WAL, which replaces its dumps above")
-        return [*lines, *self.warnings]
-
-    def recover(self, catalog: Catalog, *, physical: bool = False) -> list[Descriptor]:
-        """Recover the selected streams. With ``physical``, also keep the files of CloudNativePG clusters.
-
-        Raises:
-            NoSuchPoint: the requested time is in a gap.
-            DrkitError: the WAL cannot be read or recovered.
-        """
-        self._store_local_wal()
-        points = []
-        for choice in self._select_streams(catalog):
-            errors: list[DrkitError] = []
-            for window in choice.windows[:2]:
-                try:
-                    points.append(self._recover_stream(choice, window, physical=physical))
-                except (DrkitError, OSError) as error:
-                    process.check_interrupt()
-                    errors.append(error if isinstance(error, DrkitError) else RestoreFailed(str(error)))
-                else:
-                    self.warnings += [f"{choice.stream}: an older base backup was used: {error}" for error in errors]
-                    break
-            else:
-                self._fall_back(f"cannot recover {choice.stream} from its WAL", errors[0])
-        return points
-
-    def _fall_back(self, what: str, error: DrkitError) -> None:
-        """Raise the error, unless the user has accepted the loss of writes."""
-        if self._request.accept_data_loss:
-            self.warnings.append(f"{what}, so an older state is restored and later writes are missing: {error.message}")
-            return
-        alternative = (
-            "to restore an older state, such as the last dumps, and lose all later writes, add --accept-data-loss"
-        )
-        hint = "; ".join(filter(None, (error.hint, alternative)))
-        raise type(error)(f"{what}; nothing was changed: {error.message}", hint) from error
-
-    def close(self) -> None:
-        """Stop protecting the recovered files from removal."""
-        self._locks.close()
-
-    def _store_local_wal(self) -> None:
-        """Store the last seconds of WAL, which may be on this machine only."""
-        try:
-            for stream in self._archive.read().streams if self._archive.directory.exists() else ():
-                spool = WalSpool(self._archive, stream)
-                run_or_request(spool, spool.drain, seconds=120)
-        except DrkitError as error:
-            self.warnings.append(f"this machine may have newer WAL than the vault: {error.message}")
-
-    def _is_selected(self, source: str) -> bool:
-        entry, only = (
-            SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=OK),
-            self._request.only,
-        )
-        configured = (name for database in self._archive.config.wal_databases for name in source_names(database))
-        return any(source_matches(source, name) for name in configured) and (
-            not only or any(matches_selector(entry, selector) for selector in only)
-        )
-
-    def _may_select(self, configured: Sequence[str], catalog: Catalog) -> bool:
-        """Return whether the request concerns these sources, without reading the WAL, whose vault may be lost."""
-        known = {*configured, *self._request.only, *(item.name for point in catalog.points for item in point.sources)}
-        return any(self._is_selected(name) for name in known if any(source_matches(name, own) for own in configured))
-
-    def _select_streams(self, catalog: Catalog) -> Iterator[_SelectedStream]:
-        sources = [source for entry in self._archive.config.wal_databases for source in source_names(entry)]
-        if self._request.from_vault:
-            self.warnings.append("--from-vault restores dumps only, without the archived WAL")
-            return
-        try:
-            listing, damage = self._archive.audit(datetime.now(UTC))
-        except DrkitError as error:
-            if self._may_select(sources, catalog):
-                self._fall_back("cannot read the archived WAL", error)
-            return
-        self.warnings += dict.fromkeys(damage.values())
-        for stream in self._find_streams(listing, sources, catalog, required=bool(self._request.at or damage)):
-            records = listing.streams[stream]
-            databases = {source: name for record in records for source, name in record.databases.items()}
-            selected = set(filter(self._is_selected, databases))
-            if not selected:
-                continue
-            windows = self._usable_windows(stream, records, _dump_times(catalog, selected))
-            lost, at = [text for text in damage.values() if text.startswith(f"{stream}:")], self._request.at
-            if lost and (not windows or (at and windows[0].end < at)):
-                self._fall_back(f"cannot recover {stream} that far", NoSuchPoint(lost[0]))
-            if windows:
-                yield _SelectedStream(stream, windows, databases)
-
-    def _find_streams(self, listing: WalListing, sources: list[str], catalog: Catalog, *, required: bool) -> list[str]:
-        streams = set()
-        for source in sources:
-            if names := streams_with_source(listing, source):
-                streams.add(names[0])
-            elif required and self._may_select([source], catalog):
-                self._fall_back(f"cannot recover {source}", NoSuchPoint("it has no archived WAL"))
-            else:
-                self.warnings.append(f"{source} has no archived WAL, only dumps")
-        return sorted(streams)
-
-    def _usable_windows(self, stream: str, records: list[WalRecord], dumps: list[datetime]) -> list[RecoveryWindow]:
-        at, available = self._request.at, wal_archive.recovery_windows(records)
-        windows = wal_archive.windows_for(available, at)
-        if not windows:
-            self.warnings.append(f"{stream} has no base backup from before that time, so its dumps are restored")
-            return []
-        dump_time = max((time for time in dumps if not at or time <= at), default=None)
-        # A later dump also shows that the server was running after the WAL had ended.
-        end, newest = windows[0].end, max([*dumps, *(mark.time for record in records for mark in record.marks)])
-        message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
-        if at and end < at and end < newest and not self._request.accept_data_loss:
-            covered = ", ".join(
-                f"{format_timestamp(first)} to {format_timestamp(last)}"
-                for first, last in wal_archive.recoverable_periods(available)
-            )
-            raise NoSuchPoint(
-                f"{message}: {format_timestamp(at)} is in a gap of its WAL; nothing was changed",
-                f"choose a time from {covered}; or take the last state before it with --accept-data-loss",
-            )
-        if dump_time and dump_time > end:
-            self.warnings.append(f"{message}, so its newer dumps are restored")
-            return []
-        system = windows[0].base.end.system
-        replaced = [window.end for window in available if window.base.end.system != system and window.end < end]
-        if replaced and not (dump_time and dump_time > max(replaced)):
-            time = format_timestamp(max(replaced))
-            self.warnings.append(f"{stream} was recreated after its last dump; for the old server's data: --at {time}")
-        if end < newest and not at:
-            self.warnings.append(f"{message}: its later WAL follows a gap")
-        return windows
-
-    def _recover_stream(self, choice: _SelectedStream, window: RecoveryWindow, *, physical: bool) -> Descriptor:
-        at, config = self._request.at, self._archive.config
-        clusters = (entry for entry in config.wal_databases if isinstance(entry, CnpgDatabase))
-        cluster = next((entry for entry in clusters if entry.cnpg == choice.stream), None)
-        with recover(self._archive, window, at) as recovered:
-            scratch, time = recovered.scratch, format_timestamp(recovered.time)
-            point = archive_names.new_point_id(recovered.time.astimezone(UTC))
-            directory = self._locks.enter_context(create_point_directory(point))
-            sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
-            details: dict[str, Any] = {"passwords": True}
-            if physical and cluster and cluster.databases is None:
-                details["physical"] = _export_files(scratch, directory, window)
-            options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
-            with _run_client(scratch, "template1", "pg_dumpall", options) as output:
-                roles = _save_source(output, f"globals/{choice.stream}", "globals.sql", directory)
-        if recovered.time < (at or datetime.now(UTC) - timedelta(seconds=MAX_LAG_SECONDS)):
-            self.warnings.append(f"the WAL of {choice.stream} ends at {time}")
-        created, entries = recovered.time.replace(microsecond=0), (*sources, roles.replace(details=details))
-        descriptor = Descriptor(
-            id=point, cluster=config.cluster.name, created=created, finished=created, sources=entries, versions={}
-        )
-        recovered_descriptor(directory).write(descriptor)
-        self._archive.reporter.note(f"{choice.stream}: recovered to {time}")
-        return descriptor
-
-    def _dump_databases(
-        self, scratch: ScratchServer, choice: _SelectedStream, directory: Path, time: str, *, is_cnpg: bool
-    ) -> list[SourceEntry]:
-        with scratch.dsn("template1").connect() as session:
-            final_backup.reopen_all(session)
-            present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
-        databases = {f"database/{choice.stream}/{name}": name for name in present} if is_cnpg else {}
-        # The planner recognizes the databases of CloudNativePG by this detail.
-        instance: dict[str, Any] = {"instance": {"role": RECOVERED}} if is_cnpg else {}
-        sources = []
-        for source, name in {**choice.databases, **databases}.items():
-            if not self._is_selected(source):
-                continue
-            if name in present:
-                entry = self._dump(scratch, source, name, directory)
-                sources.append(entry.replace(details={**entry.details, **instance}))
-            elif self._request.only or not is_cnpg:
-                self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
-        return sources
-
-    def _dump(self, scratch: ScratchServer, source: str, database: str, directory: Path) -> SourceEntry:
-        with scratch.dsn(database).connect() as session:
-            if unlogged := ", ".join(name for (name,) in session.execute(_LIST_UNLOGGED_TABLES)):
-                self.warnings.append(f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}")
-        access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
-        checksums = self._archive.config.fingerprints == "content"
-        with self._archive.reporter.task(f"reading {source}"), open_dump(access, checksums=checksums) as dump:
-            return _save_source(dump, source, "database.dump", directory).replace(details=dump.details())
-
-
-def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
-    return [point.created for point in catalog.points if sources & {item.name for item in point.complete_sources}]
+    return context.stack.enter_context(closing(PointInTimeRecovery(archive, context.catalog, request, earlier_errors)))
 
 
 @dataclass(frozen=True, kw_only=True)
-class _RecoveredDatabase(NetworkDatabase):
-    """A database of a scratch server, dumped by a sandboxed client."""
+class _Subject:
+    """A database with a connection string or a CloudNativePG cluster, and how it is recovered."""
 
-    scratch: ScratchServer
+    history: SourceHistory
+    choice: RecoveryChoice
+    at: datetime | None
+    required: Sequence[str]
+    """The sources that the user has named, on the command line or in ``drkit.yaml``."""
+    takes_all: bool
+    """Whether the other databases of the cluster belong to it too."""
+    dump: DumpChoice | None
 
-    @contextmanager
-    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:  # noqa: ARG002 - the client matches
-        with _run_client(
-            self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]
-        ) as output:
-            yield output
+    @property
+    def time(self) -> datetime:
+        end = self.choice.windows[0].end
+        return min(self.at or end, end)
 
 
-@contextmanager
-def _run_client(
-    scratch: ScratchServer, database: str, program: str, options: Sequence[str]
-) -> Iterator[LocalDumpProcess]:
-    with libpq_environment(scratch.dsn(database)) as (env, _):
-        child = process.spawn([*scratch.client(program), *options], env=env)
+class PointInTimeRecovery:
+    """The recoveries for one restore.
+
+    Args:
+        earlier_errors: what earlier attempts have reported, if the user has accepted losses only with ``--resume``.
+    """
+
+    def __init__(
+        self, archive: WalArchive, catalog: Catalog, request: RestoreRequest, earlier_errors: str | None = None
+    ) -> None:
+        self._archive, self._catalog, self._request, self._earlier_errors = archive, catalog, request, earlier_errors
+        self._stack = ExitStack()
+        self._accepts_any = request.accept_data_loss and earlier_errors is None
+        self._dumps = _newest_dumps(catalog, request.at)
+        self._losses: list[DrkitError] = []
+        self._dropped: list[_Subject] = []
+        self.warnings: list[str] = []
+        self.omitted: list[str] = []
+
+    def close(self) -> None:
+        """Stop protecting the recovered files from removal."""
+        self._stack.close()
+
+    def describe(self) -> list[str]:
+        """Return what ``recover`` would do and its warnings, or raise what it would raise."""
+        subjects = self._choose()
+        self._settle()
+        for subject in subjects:
+            for source in subject.required:
+                dump = self._dumps.get(source)
+                self._losses += predict_absence(subject.history, subject.choice, source, subject.at, dump)
+        self._settle()
+        template = "{} is first recovered to {} from its WAL, which replaces its dumps above"
+        return [
+            *(template.format(item.history.source, format_timestamp(item.time)) for item in subjects),
+            *self.warnings,
+        ]
+
+    def recover(self, *, physical: bool = False) -> list[Descriptor]:
+        """Recover the selected sources. With ``physical``, also keep the files of CloudNativePG clusters.
+
+        Raises:
+            DrkitError: there is a loss that the user has not accepted. The hint names the choices.
+        """
+        subjects, points = self._choose(), list[Descriptor]()
+        self._settle()
+        while subjects:
+            servers: dict[object, list[_Subject]] = {}
+            for subject in subjects:
+                window = subject.choice.windows[0]
+                servers.setdefault((window.record.name, window.timeline, subject.time), []).append(subject)
+            points += [point for group in servers.values() for point in self._recover_server(group, physical=physical)]
+            self._settle()
+            subjects, self._dropped = self._dropped, []
+        return points
+
+    def _settle(self) -> None:
+        """Raise the losses, unless the user has accepted them.
+
+        The option accepts the first losses that come up, since an attempt without it reports exactly those. With
+        ``--resume``, it accepts those that an earlier attempt has reported.
+        """
+        losses, self._losses = self._losses, []
+        reported = self._earlier_errors or ""
+        if not all(self._accepts_any or mask(loss.message.partition(": ")[0] + ": ") in reported for loss in losses):
+            accepted = "".join(f"{text}\n" for text in self.warnings if text.startswith(_ACCEPTED))
+            raise combine_losses(losses, f"{accepted}nothing was changed")
+        self.warnings += [f"{_ACCEPTED}{loss.message}" for loss in losses]
+        self._accepts_any &= not losses
+
+    def _choose(self) -> list[_Subject]:
+        listing, failure = WalListing(), None
+        try:
+            listing = self._list()
+        except DrkitError as error:
+            failure = error
+        self.warnings += dict.fromkeys(listing.damage.values())
+        config, at, subjects = self._archive.config, self._request.at, []
+        entries = {source_of(entry): entry for entry in config.databases}
+        archived = {source for record in listing.records for mark in record.marks for source in mark.sources}
+        for source in sorted({*archived, *map(source_of, config.wal_databases)}):
+            history, entry = read_history(listing, source), entries.get(source)
+            required, takes_all = self._select(history, entry)
+            if not (required or takes_all):
+                continue
+            dump = self._find_dump(history, required, takes_all=takes_all)
+            choice = choose_recovery(history, config, at, dump)
+            if (
+                not (choice.windows or (entry and entry.continuous))
+                and dump
+                and dump.time > (history.last_seen or dump.time)
+            ):
+                continue  # archiving was turned off before that dump
+            self._losses += [refuse_fallback(source, failure, dump)] if failure else choice.losses
+            self.warnings += choice.warnings
+            if choice.windows:
+                subjects.append(
+                    _Subject(history=history, choice=choice, at=at, required=required, takes_all=takes_all, dump=dump)
+                )
+            elif dump is None:
+                self.omitted.append(source)
+        return subjects
+
+    def _list(self) -> WalListing:
+        if self._request.from_vault:
+            raise PreflightFailed("--from-vault restores dumps only", "to use the archived WAL, omit that option")
+        return self._stack.enter_context(audit_with_spools(self._archive, datetime.now(UTC)))
+
+    def _select(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
+        """Return the sources that must exist, and whether all others of a cluster are requested as well."""
+        source, only = history.source, self._request.only
+        is_cluster = source.count("/") > 1
+        candidates = {source}
+        if is_cluster:
+            names = (name for period in history.periods for mark in period.marks for name in mark.databases if name)
+            candidates = {f"{source}/{name}" for name in names} | {*self._dumps, *only}
+            candidates = {name for name in candidates if name.startswith(f"{source}/")}
+        selectors = [selector for selector in only if "/" in selector]
+        required = {name for name in candidates if selectors and is_selected(_placeholder(name), selectors)}
+        if isinstance(entry, CnpgDatabase) and entry.databases is None:
+            return sorted(required), is_selected(_placeholder(f"{source}/"), only)
+        required |= {name for name in (source_names(entry) if entry else ()) if is_selected(_placeholder(name), only)}
+        return sorted(required), False
+
+    def _find_dump(self, history: SourceHistory, required: Sequence[str], *, takes_all: bool) -> DumpChoice | None:
+        """Return the oldest of the dumps that would be restored without the WAL."""
+        names = set(required)
+        own = [dump for name, dump in self._dumps.items() if source_matches(name, history.source)]
+        if takes_all and own:
+            newest = self._catalog.find(max(own, key=lambda dump: dump.time).point)
+            names |= {entry.name for entry in newest.sources if entry.name.startswith(f"{history.source}/")}
+        if not names or names - self._dumps.keys():
+            return None
+        name = min(names, key=lambda name: self._dumps[name].time)
+        dump = self._dumps[name]
+        if history.last_seen and dump.time > history.last_seen:
+            verifier = signing.load_verifier(self._archive.config)
+            for entry in open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier).sources:
+                if entry.name == name and (identity := DumpDetails.of(entry).server_identity).isdigit():
+                    return replace(dump, system=identity)
+        return dump
+
+    def _recover_server(self, subjects: Sequence[_Subject], *, physical: bool) -> list[Descriptor]:
+        errors: list[DrkitError] = []
+        for window in subjects[0].choice.windows[:2]:
+            try:
+                with recover(self._archive, window, subjects[0].time) as server:
+                    point = self._create_point(server, window.record.stream, subjects, physical=physical)
+            except (DrkitError, OSError) as error:
+                errors.append(_as_failure(error))
+            else:
+                self.warnings += [f"{window.record.stream}: an older base backup was used: {error}" for error in errors]
+                # Without a database, its roles would only hide those of the point that has one.
+                return [point] if any(entry.ok and entry.kind == "database" for entry in point.sources) else []
+        errors[0].hint = errors[0].hint or "an earlier time (--at) may still work; list the periods: drkit points"
+        for subject in subjects:
+            self._fall_back(subject.history.source, errors[0], subject.dump)
+        return []
+
+    def _fall_back(self, source: str, error: DrkitError, dump: DumpChoice | None) -> None:
+        self._losses.append(refuse_fallback(source, error, dump))
+        self.omitted += [] if dump else [source]
+
+    def _create_point(
+        self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, physical: bool
+    ) -> Descriptor:
+        point, time = archive_names.new_point_id(server.time), format_timestamp(server.time)
+        directory = self._stack.enter_context(create_point_directory(point))
+        listed = recovered_dumps.open_databases(server)
+        roles, files = recovered_dumps.dump_roles(server, f"globals/{stream}", directory), {}
+        if physical and subjects[0].takes_all and server.can_be_cloned:
+            files = recovered_dumps.export_files(server, directory)
+        elif physical and subjects[0].takes_all:
+            self.warnings.append(f"{stream} is loaded from dumps: it has tablespaces, or another CPU than this machine")
+        sources = []
+        for subject in subjects:
+            prefix, names = f"{subject.history.source}/", list(subject.required)
+            if subject.takes_all:
+                names += [prefix + name for name in listed]
+                names += [
+                    name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time
+                ]
+            sources += [self._dump(server, subject, name, directory) for name in dict.fromkeys(names)]
+        # A clone would not have the databases that come from elsewhere.
+        details = {"passwords": True, "physical": files if all(source.ok for source in sources) else {}}
+        created, cluster = server.time.replace(microsecond=0), self._archive.config.cluster.name
+        entries = (*sources, roles.replace(details=details))
+        descriptor = Descriptor(
+            id=point, cluster=cluster, created=created, finished=created, sources=entries, versions={}
+        )
+        recovered_descriptor(directory).write(descriptor)
+        if not subjects[0].at and (datetime.now(UTC) - server.time).total_seconds() > MAX_LAG_SECONDS:
+            self.warnings.append(f"the WAL of {stream} ends at {time}")
+        self._archive.reporter.note(f"{stream}: recovered to {time}")
+        return descriptor
+
+    def _dump(self, server: RecoveredServer, subject: _Subject, source: str, directory: Path) -> SourceEntry:
+        """Return a source's dump, or a failed entry, for which the restore takes the next best point."""
+        history, dump = subject.history, self._dumps.get(source)
+        if dump and dump.time > server.time:
+            return _placeholder(source)
+        configured = history.database_of(source, server.time)
+        name = locate_database(
+            configured, history.marks_until(subject.choice.windows[0], server.time), server.databases
+        )
+        if name is None:
+            existed = last_existence(history, configured, server.time)
+            self._losses.append(refuse_absence(source, server.time, existed, dump))
+            if existed:
+                choice = RecoveryChoice(windows=windows_for(history.windows, existed))
+                self._dropped.append(replace(subject, choice=choice, at=existed, required=[source], takes_all=False))
+            self.omitted += [] if existed or dump else [source]
+            return _placeholder(source)
+        if name != configured:
+            self.warnings.append(f"{source}: the database {configured} had been renamed to {name}")
+        checksums = self._archive.config.fingerprints == "content"
+        try:
+            with self._archive.reporter.task(f"reading {source}"):
+                work = partial(recovered_dumps.dump_database, server, source, name, directory, checksums=checksums)
+                entry = Watchdog(self._archive.config.stall_seconds(subject.choice.windows[0].record.size)).run(work)
+        except Exception as error:  # noqa: BLE001 - one database must not cost the others their recovery
+            self._fall_back(source, _as_failure(error), dump)
+            return _placeholder(source)
+        self.warnings += entry.details["warnings"]
+        # The planner recognizes the databases of CloudNativePG by this detail.
+        instance = {} if source == history.source else {"role": RECOVERED}
+        return entry.replace(details={**entry.details, "instance": instance, "warnings": []})
+
+
+def _placeholder(source: str) -> SourceEntry:
+    return SourceEntry(name=source, kind="database", traits=DATABASE_TRAITS, vault=RECOVERED, status=FAILED)
+
+
+def _as_failure(error: Exception) -> DrkitError:
+    process.check_interrupt()
+    if isinstance(error, OSError):
+        return PreflightFailed(str(error), "check this machine: a recovery needs up to three times the server's size")
+    return error if isinstance(error, DrkitError) else RestoreFailed(f"unexpected {type(error).__name__}")
+
+
+def _newest_dumps(catalog: Catalog, at: datetime | None) -> dict[str, DumpChoice]:
+    """Return the dump that the restore would select for each database."""
     try:
-        yield LocalDumpProcess(child, f"the recovered database {database}", program)
-    finally:
-        process.stop(child)
-
-
-def _export_files(scratch: ScratchServer, directory: Path, window: RecoveryWindow) -> dict[str, str]:
-    options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
-    with _run_client(scratch, "template1", "pg_basebackup", options) as output:
-        entry = _save_source(output, "physical", "base.tar", directory)
-    return {"file": entry.archive, "image": window.base.server.image, "architecture": window.base.server.architecture}
-
-
-def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
-    path, digest, size = directory / archive_names.slug(source), hashlib.sha256(), 0
-    with path.open("xb") as file:
-        while block := os.read(stream.fileno(), _BLOCK_BYTES):
-            size += file.write(block)
-            digest.update(block)
-        file.flush()
-        os.fsync(file.fileno())
-    stream.finish()
-    kind = source.partition("/")[0]
-    return SourceEntry(
-        name=source,
-        kind=kind,
-        traits=DATABASE_TRAITS if kind == "database" else GLOBALS_TRAITS,
-        vault=RECOVERED,
-        status=OK,
-        archive=str(path),
-        file=file_name,
-        size=size,
-        sha256=digest.hexdigest(),
-    )
+        chosen = select_newest([point for point in catalog.points if not point.recovered], at=at).chosen
+    except NoSuchPoint:
+        return {}
+    times = ((item, item.source.started or item.point.created) for item in chosen if item.source.kind == "database")
+    return {item.source.name: DumpChoice(point=item.point.id, time=min(time, at or time)) for item, time in times}

@@ -14,6 +14,7 @@ from drkit.common import process
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
 from drkit.common.waiting import poll
+from drkit.sources.postgres.scratch.locales import prepare_substitutes
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"
@@ -48,10 +49,7 @@ _RECOVERY_SETTINGS = {
     "hot_standby": "off",
     "wal_level": "replica",
     "max_wal_senders": "2",
-    "max_replication_slots": "100",
-    "max_prepared_transactions": "200",
     "max_logical_replication_workers": "0",
-    "recovery_target_action": "promote",
     # Otherwise the first write fills a new segment with zeros.
     "wal_init_zero": "off",
     "ident_file": "/dev/null",
@@ -127,11 +125,13 @@ class ScratchSeed:
     """Creates ``FULL``, ``SEGMENTS`` and possibly ``INCREMENTAL`` in the given directory."""
     settings: Mapping[str, str]
     superuser: str
+    locales: Sequence[str] = ()
 
     def prepare(self, directory: Path, sockets: Path, *, copy_to: str = "") -> str:
         """Fetch the files into a new directory, and return the script that starts the server on them or a copy."""
         directory.mkdir()
         self.fetch(directory)
+        locales = prepare_substitutes(self.locales, directory / "locales")
         (directory / "hba").write_text("local all all trust\nlocal replication all trust\n", encoding="ascii")
         for path in (directory, *directory.rglob("*")):
             path.chmod(0o755 if copy_to else 0o700)  # a container's user is unknown, and the parent is private
@@ -146,7 +146,7 @@ class ScratchSeed:
         options = [f"--{name}={value}" for name, value in settings.items()]
         commands += [["chmod", "700", data], ["cp", "/dev/null", f"{data}/recovery.signal"]]
         server = shlex.join([*postgres_command("postgres", data, sockets), *options])
-        return "\n".join(["set -e", *map(shlex.join, commands), f"exec {server}"])
+        return "\n".join(["set -e", *map(shlex.join, commands), *locales, f'exec {server} "$@"'])
 
     def wait(self, scratch: ScratchServer, sockets: Path, running: subprocess.Popen[bytes], log: Path) -> ScratchServer:
         """Move the socket out of the server's reach before the first connection, and wait for the end of the recovery.

@@ -37,7 +37,7 @@ from drkit.sources.postgres.scratch.server import (
     postgres_command,
 )
 
-_WITH_TIMESCALEDB = EmptySeed(
+WITH_TIMESCALEDB = EmptySeed(
     settings={
         "shared_preload_libraries": "timescaledb",
         "timescaledb.max_background_workers": "0",
@@ -151,7 +151,7 @@ def start_for_extensions(
 ) -> Iterator[ScratchServer]:
     """Start an empty scratch server that preloads what these extensions need, if it is installed."""
     with ExitStack() as stack:
-        seed = _WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
+        seed = WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
         try:
             scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
         except DrkitError:

@@ -5,21 +5,28 @@ Everything here needs only the REPLICATION attribute. Sessions are short, becaus
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 import subprocess
+import threading
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.common import process
-from drkit.common.config.sections import Model
+from drkit.common.clock import to_utc
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.text_format import format_size
+from drkit.common.values import ExactTimestamp, Value
 from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.wal.wal_format import PAGE_HEADER_BYTES, SEGMENT_HEADER_BYTES
+from drkit.sources.postgres.wal.wal_marks import MAX_DATABASES, UNLISTED, ServerProfile, WalMark, parse_lsn
 
 if TYPE_CHECKING:
     import psycopg
@@ -27,8 +34,10 @@ if TYPE_CHECKING:
 Connection: TypeAlias = "psycopg.Connection[tuple[Any, ...]]"
 
 
-_PAGE_HEADER_BYTES, _SEGMENT_HEADER_BYTES = 24, 40
-_MAX_SKEW_SECONDS = 120
+COMMITS_PER_MARK = 3
+HEARTBEAT_SECONDS = 0.5
+_SESSION_SECONDS = 60.0
+MAX_SKEW_SECONDS = 120
 _CONNECTION_DEFAULTS = {
     "target_session_attrs": "primary",
     "connect_timeout": "10",
@@ -37,6 +46,7 @@ _CONNECTION_DEFAULTS = {
     "keepalives_interval": "2",
     "tcp_user_timeout": "15000",
 }
+_PROBE = {"target_session_attrs": "any", "connect_timeout": "3"}
 _COMMIT = "select txid_current()"
 """Writes a commit record with a timestamp, and changes no data."""
 _RECENT_COMMITS = """
@@ -46,6 +56,19 @@ select min(xid), max(xid), count(*) filter (where status = 'committed')
  where status is not null"""
 _DROP_SLOT = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = %s"
 _DROP_ATTEMPTS = 50
+_SESSION_SETTINGS = """set statement_timeout = 0; set lock_timeout = 0; set datestyle = 'ISO'; set timezone = 'UTC';
+set synchronous_commit = local; set default_transaction_isolation = 'read committed'"""
+LIST_OIDS = "select datname, oid::int8 from pg_database where datconnlimit <> -2 and datname <> 'template0' order by 2"
+"""The limit -2 marks a database that is being dropped."""
+_LOCALES = "select distinct unnest(array[datcollate, datctype])::text from pg_database order by 1"
+_MAX_LOCALES = 50
+# A database's owner must not choose the settings with which all other databases are recovered.
+_CONFIGURED_SETTINGS = """
+select name, reset_val from pg_settings where reset_val <> boot_val and length(reset_val) < 500
+   and not exists (select from pg_db_role_setting, unnest(setconfig) as item where starts_with(item, name || '=')
+                      and setdatabase = (select oid from pg_database where datname = current_database()))"""
+_LIMITS = ("max_prepared_transactions", "max_locks_per_transaction", "max_replication_slots")
+_REFUSED = re.compile(r"pg_hba\.conf|permission denied|must be superuser|authentication failed")
 _OUTPUT_SETTINGS = frozenset(
     {"TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config", "search_path"}
     | {"lc_monetary", "lc_numeric", "lc_time"}
@@ -57,71 +80,26 @@ class SlotDropped(PreflightFailed):
     """Archiving has stopped, because the slot was not safe for the server."""
 
 
-class WalMark(Model):
-    """A time on the server's clock, and the WAL position that a recovery to this time needs.
+class Heartbeat(Value):
+    """Every commit that the server had acknowledged by ``time`` is before ``lsn``."""
 
-    Transaction ``xid`` committed just before ``time``, and another one between ``time`` and ``lsn``. PostgreSQL needs
-    the later commit to recognize the time, even on an idle server.
-    """
-
-    time: datetime
-    xid: int
+    time: ExactTimestamp
     lsn: int
-    timeline: int
-    history: tuple[tuple[int, int], ...] = ()
-    """The content of the timeline's history file: each ancestor and the position at which it ended."""
-    system: str
-    segment_bytes: int
-    commits: tuple[int, int, int] | None = None
-    """The first and last of the latest transactions that had ended by ``time``, and how many of them committed."""
-
-    @property
-    def segment(self) -> int:
-        """The number of the last segment that a recovery to this mark reads."""
-        return (self.lsn - 1) // self.segment_bytes
-
-    def segment_name(self, number: int) -> str:
-        """Return a segment's file name in this mark's history. A new timeline starts with a copy of its segment."""
-        timeline = next((old for old, end in self.history if number < end // self.segment_bytes), self.timeline)
-        high, low = divmod(number, 2**32 // self.segment_bytes)
-        return f"{timeline:08X}{high:08X}{low:08X}"
-
-    def includes(self, other: WalMark) -> bool:
-        """Return whether a recovery to this mark passes ``other``, which a failover may have discarded."""
-        return other.lsn <= {**dict(self.history), self.timeline: self.lsn}.get(other.timeline, -1)
-
-
-class ServerProfile(Model):
-    """What a scratch server must know to run a copy of a server's files."""
-
-    major: int
-    architecture: str
-    superuser: str
-    settings: dict[str, str]
-    """The few configured settings that affect how data is read. No others are taken from a backup."""
-    image: str = ""
-
-
-def parse_lsn(text: str) -> int:
-    """Convert a position such as ``16/B374D848`` to a byte offset."""
-    high, low = text.split("/")
-    return int(high, 16) << 32 | int(low, 16)
-
-
-def format_lsn(lsn: int) -> str:
-    """Convert a byte offset to PostgreSQL's notation."""
-    return f"{lsn >> 32:X}/{lsn & 0xFFFFFFFF:X}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class WalPrimary:
     """The current primary of a server. Methods raise ``SourceFailed``."""
 
-    dsn: Dsn
+    logins: list[Dsn]
+    """Any database will do, so that dropping one stops nothing. The login that has worked last comes first."""
     label: str
     slot: str
     bin_dirs: tuple[Path, ...]
+    sources: Callable[[], dict[str, str]] = dict
     image: str = ""
+    restored_by: str = ""
+    login_hint: str = "the role needs the REPLICATION attribute and a replication line in pg_hba.conf"
     volume_bytes: int | None = None
     """The size of the volume that holds the WAL, if known."""
     free_bytes: Callable[[], int | None] = lambda: None
@@ -133,20 +111,34 @@ class WalPrimary:
         import psycopg  # noqa: PLC0415 - slow import
 
         try:
-            with replace(self.dsn, parameters={**_CONNECTION_DEFAULTS, **self.dsn.parameters}).connect() as connection:
-                connection.execute("set datestyle = 'ISO'; set timezone = 'UTC'; set synchronous_commit = local")
+            with self._log_in() as connection, _deadline(connection):
+                connection.execute(_SESSION_SETTINGS)
                 yield connection
         except (psycopg.Error, ValueError, TypeError, LookupError) as error:  # the last three: a malformed result
-            raise SourceFailed(
-                f"{self.label}: {process.tail(str(error))}",
-                "the role needs the REPLICATION attribute and a replication line in pg_hba.conf; test it: drkit check",
-                transient=True,
-            ) from error
+            hint = self.login_hint if _REFUSED.search(str(error)) else "check that the server runs and is reachable"
+            message = f"{self.label}: {process.tail(str(error))}"
+            raise SourceFailed(message, f"{hint}; test it: drkit check", transient=True) from error
+
+    def _log_in(self) -> Connection:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        errors = []
+        for index, dsn in enumerate(self.logins):
+            try:
+                connection = replace(dsn, parameters={**_CONNECTION_DEFAULTS, **dsn.parameters}).connect()
+            except psycopg.OperationalError as error:
+                errors.append(error)
+                if not (dsn.database in str(error) or _REFUSED.search(str(error))):
+                    break
+            else:
+                self.logins.insert(0, self.logins.pop(index))
+                return connection
+        raise errors[0]
 
     def require_safe_settings(self, session: Connection) -> None:
         """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered."""
         self._require_slot_allowed(session)
-        self._require_same_clock(session)
+        self._read_clock(session)
 
     def _require_slot_allowed(self, session: Connection) -> None:
         settings: dict[str, str] = dict(session.execute("select name, setting from pg_settings").fetchall())
@@ -162,13 +154,14 @@ class WalPrimary:
                 f"{self.label}: continuous archiving does not support tablespaces", "remove continuous: true"
             )
 
-    def _require_same_clock(self, session: Connection) -> None:
+    def _read_clock(self, session: Connection) -> datetime:
         ((now,),) = session.execute("select clock_timestamp()")
-        if abs((now - datetime.now(UTC)).total_seconds()) > _MAX_SKEW_SECONDS:
+        if abs((now - datetime.now(UTC)).total_seconds()) > MAX_SKEW_SECONDS:
             raise PreflightFailed(
-                f"{self.label}: the server's clock differs from this machine's by more than {_MAX_SKEW_SECONDS} s",
+                f"{self.label}: the server's clock differs from this machine's by more than {MAX_SKEW_SECONDS} s",
                 "enable NTP on both machines: timedatectl set-ntp true",
             )
+        return to_utc(now)
 
     def _require_room_for_slot(self, session: Connection, settings: dict[str, str]) -> None:
         limit = int(settings.get("max_slot_wal_keep_size", -1)) * 1024**2
@@ -195,49 +188,93 @@ class WalPrimary:
         ((version, superuser),) = session.execute(
             "select version(), rolname from pg_roles where rolsuper order by not rolcanlogin, oid limit 1"
         )
-        settings = session.execute("select name, reset_val from pg_settings where reset_val <> boot_val")
+        configured: dict[str, str] = dict(session.execute(_CONFIGURED_SETTINGS).fetchall())
+        settings = {name: value for name, value in configured.items() if name in _OUTPUT_SETTINGS}
+        locales = [value for name, value in settings.items() if name.startswith("lc_")]
+        locales += [name for (name,) in session.execute(_LOCALES).fetchmany(_MAX_LOCALES)]
         return ServerProfile(
             major=session.info.server_version // 10000,
             architecture=re.findall(r" on (\w+)", version)[0],
             superuser=superuser,
-            settings={name: value for name, value in settings if name in _OUTPUT_SETTINGS},
+            settings=settings,
+            limits={name: int(configured[name]) for name in _LIMITS if name in configured},
+            locales=tuple(dict.fromkeys(locales)),
+            has_timescaledb=bool(session.execute("select from pg_settings where name ~ '^timescaledb'").rowcount),
             image=self.image,
         )
 
     def mark(self, session: Connection) -> WalMark:
         """Write a mark into the WAL."""
+        ((page, segment),) = session.execute(
+            "select current_setting('wal_block_size')::int, pg_size_bytes(current_setting('wal_segment_size'))"
+        )
+
+        def read_position() -> int:
+            ((position,),) = session.execute("select pg_current_wal_insert_lsn()::text")
+            lsn = parse_lsn(position)
+            follows_header = lsn % page == PAGE_HEADER_BYTES or lsn % segment == SEGMENT_HEADER_BYTES
+            return int(lsn - lsn % page) if follows_header else lsn
+
         ((xid,),) = session.execute(_COMMIT)
         (commits,) = session.execute(_RECENT_COMMITS)
-        ((time,),) = session.execute("select clock_timestamp()")
+        floor, now = read_position(), self._read_clock(session)
+        databases = session.execute(LIST_OIDS).fetchall()
         session.execute(_COMMIT)
-        ((position, page, segment),) = session.execute(
-            """select pg_current_wal_insert_lsn()::text, current_setting('wal_block_size')::int, setting::int
-                 from pg_settings where name = 'wal_segment_size'"""
-        )
-        lsn = parse_lsn(position)
-        if lsn % page == _PAGE_HEADER_BYTES or lsn % segment == _SEGMENT_HEADER_BYTES:
-            lsn -= lsn % page  # the last record ended before the header of this page
-        system, timeline, history = self.identify(session)
+        lsn, (system, timeline, history) = read_position(), self.identify(session)
         # Makes the server flush up to the position, and proves that no failover came before the line above.
         session.execute(_COMMIT)
         return WalMark(
-            time=time,
-            xid=xid,
+            time=now,
+            floor=floor,
             lsn=lsn,
             timeline=timeline,
             history=history,
             system=system,
             segment_bytes=segment,
+            page_bytes=page,
+            xid=xid,
             commits=commits if commits[0] else None,
+            server=self.profile(session),
+            databases=dict(databases[:MAX_DATABASES]) | ({UNLISTED: 0} if databases[MAX_DATABASES:] else {}),
+            sources=self.sources(),
+            restored_by=self.restored_by,
         )
+
+    @contextmanager
+    def heartbeats(self, session: Connection, report: Callable[[Heartbeat], None]) -> Iterator[None]:
+        """Report the position of the session's server until it is lost or the block ends.
+
+        Only this shows that a server had no further commits before it was lost. A replication connection writes no
+        WAL, and does not delay a shutdown.
+        """
+        import psycopg  # noqa: PLC0415 - slow import
+
+        dsn, stopped, reporting = self._dsn_of_session(session), threading.Event(), threading.Lock()
+        clock, since = self._read_clock(session), time.monotonic()
+
+        def run() -> None:
+            if stopped.wait(HEARTBEAT_SECONDS):
+                return
+            with suppress(psycopg.Error, ValueError, OSError), _connect_for_replication(dsn) as connection:
+                while not stopped.is_set():
+                    asked = clock + timedelta(seconds=time.monotonic() - since)
+                    with _deadline(connection):
+                        ((_, _, position, *_),) = connection.execute("IDENTIFY_SYSTEM")
+                    with reporting:
+                        if not stopped.is_set():
+                            report(Heartbeat(time=asked, lsn=parse_lsn(position)))
+                    stopped.wait(HEARTBEAT_SECONDS)
+
+        threading.Thread(target=run, name="heartbeats", daemon=True).start()
+        try:
+            yield
+        finally:
+            with reporting:
+                stopped.set()
 
     def identify(self, session: Connection) -> tuple[str, int, tuple[tuple[int, int], ...]]:
         """Return system identifier, timeline and history, through a replication connection."""
-        import psycopg  # noqa: PLC0415 - slow import
-
-        parameters: dict[str, Any] = {**_CONNECTION_DEFAULTS, **self._dsn_of_session(session).parameters}
-        parameters |= {"password": self.dsn.password, "replication": "true", "client_encoding": "UTF8"}
-        with psycopg.connect(autocommit=True, **parameters) as connection:
+        with _connect_for_replication(self._dsn_of_session(session)) as connection, _deadline(connection):
             ((system, timeline, *_),) = connection.execute("IDENTIFY_SYSTEM")
             content = b""
             if int(timeline) > 1:
@@ -245,6 +282,21 @@ class WalPrimary:
                 content = (result.get_value(0, 1) if result else None) or b""
         lines = re.findall(rb"^(\d+)\t([0-9A-F]+/[0-9A-F]+)", content, re.MULTILINE)
         return str(system), int(timeline), tuple((int(old), parse_lsn(end.decode())) for old, end in lines)
+
+    def find_successor(self, mark: WalMark) -> int:
+        """Return the later timeline on which another host of the connection string runs the same system, or 0."""
+        import psycopg  # noqa: PLC0415 - slow import
+
+        dsn, timelines = self.logins[0], [0]
+        lists = {key: dsn.parameters[key].split(",") for key in ("host", "hostaddr", "port") if key in dsn.parameters}
+        count = max(map(len, lists.values()), default=0)
+        for index in range(count) if count > 1 else ():
+            address = {key: values[index % len(values)] for key, values in lists.items()}
+            host = replace(dsn, parameters={**dsn.parameters, **address, **_PROBE})
+            with suppress(psycopg.Error), _connect_for_replication(host) as connection, _deadline(connection):
+                ((system, timeline, *_),) = connection.execute("IDENTIFY_SYSTEM")
+                timelines += [int(timeline)] if system == mark.system and int(timeline) > mark.timeline else []
+        return max(timelines)
 
     def drop_slot_if_unsafe(self, session: Connection) -> None:
         """Disconnect the slot's client, drop the slot and raise ``SlotDropped``, unless the settings are safe.
@@ -262,17 +314,17 @@ class WalPrimary:
                     raise SlotDropped(message, error.hint) from error
                 process.pause(0.2)
             raise
-        self._require_same_clock(session)
+        self._read_clock(session)
 
-    def create_slot(self, session: Connection) -> None:
-        """Create the slot if that is safe, or recreate it if the server has invalidated it."""
+    def create_slot(self, session: Connection) -> int:
+        """Create the slot if that is safe, or replace an invalid one. Return the position that it had, or 0."""
         self.drop_slot_if_unsafe(session)
         session.execute(f"{_DROP_SLOT} and wal_status = 'lost'", [self.slot])
-        session.execute(
-            """select pg_create_physical_replication_slot(%s, true)
-                where not exists (select from pg_replication_slots where slot_name = %s)""",
-            [self.slot, self.slot],
-        )
+        query = "select restart_lsn::text from pg_replication_slots where slot_name = %s"
+        for (position,) in session.execute(query, [self.slot]):
+            return parse_lsn(position or "0/0")
+        session.execute("select pg_create_physical_replication_slot(%s, true)", [self.slot])
+        return 0
 
     def received_lsn(self, session: Connection) -> int | None:
         """Return the position that the slot's client has on disk, or None if no client is connected."""
@@ -290,4 +342,30 @@ class WalPrimary:
     def _dsn_of_session(self, session: Connection) -> Dsn:
         info = session.info
         address = {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "target_session_attrs": "any"}
-        return replace(self.dsn, parameters={**self.dsn.parameters, **address})
+        return replace(self.logins[0], parameters={**self.logins[0].parameters, **address})
+
+
+def _connect_for_replication(dsn: Dsn) -> Connection:
+    import psycopg  # noqa: PLC0415 - slow import
+
+    parameters: dict[str, Any] = {**_CONNECTION_DEFAULTS, **dsn.parameters}
+    parameters |= {"password": dsn.password, "replication": "true", "client_encoding": "UTF8"}
+    return psycopg.connect(autocommit=True, prepare_threshold=None, **parameters)
+
+
+@contextmanager
+def _deadline(connection: Connection) -> Iterator[None]:
+    """Break the connection if the block takes too long. A server that hangs enforces no timeout."""
+
+    def shut_down() -> None:
+        with suppress(OSError):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    with socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
+        timer = threading.Timer(_SESSION_SECONDS, shut_down)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()

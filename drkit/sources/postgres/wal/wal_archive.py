@@ -1,8 +1,4 @@
-"""The signed records of continuous archiving, their storage, and the recovery windows that follow from them.
-
-A *stream* is one PostgreSQL server with its standbys. A *chain* is a part of a stream whose WAL was received without a
-break, possibly across failovers. Segment names are unique only within a chain. A *window* is the period to which one
-base backup can be recovered.
+"""The storage of WAL and base backups, and the audit that finds missing and forged archives.
 
 Each archive carries its record, compressed and signed, in its comment. The record has the archive's name and the
 SHA-256 of the data, so archives can be neither forged nor swapped.
@@ -13,24 +9,30 @@ from __future__ import annotations
 import base64
 import re
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from itertools import takewhile
+from functools import cached_property
 from pathlib import Path
-
-from pydantic import Field
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp, format_timestamp_ms
 from drkit.common.config.model import Config
-from drkit.common.config.sections import WAL, Model
-from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VaultLocked, VerificationFailed, WrongKey
+from drkit.common.config.sections import WAL
+from drkit.common.errors import (
+    DrkitError,
+    NoRepository,
+    NoSuchPoint,
+    PreflightFailed,
+    VerificationFailed,
+    WrongKey,
+)
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
+from drkit.common.streams import MemoryStream
 from drkit.common.values import Value
-from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
+from drkit.sources.postgres.wal.wal_windows import BaseBackup, RecoveryWindow, WalRecord, recovery_windows
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
@@ -38,185 +40,49 @@ from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.points.signing import decode_record, encode_record
 from drkit.vault.vault import ArchiveInput, Vault
 
-PARTIAL_SUFFIX = ".partial"
-
-
-class BaseBackup(Model):
-    """The output of ``pg_basebackup``. It is in the vault of the dumps, so that storing it does not delay the WAL."""
-
-    vault: str
-    archive: str
-    start: WalMark
-    end: WalMark
-    server: ServerProfile
-    parent: str = ""
-    """The record of the full backup, if this one is incremental."""
-
-
-class WalRecord(Model):
-    """The signed description of a batch of WAL or of a base backup."""
-
-    name: str
-    stream: str
-    chain: str
-    created: datetime
-    size: int
-    sha256: str
-    databases: dict[str, str] = Field(default_factory=dict)
-    """The database name for each source name."""
-    files: dict[str, int] = Field(default_factory=dict)
-    """The segments in the order of the archive, with their sizes without trailing zeros."""
-    marks: tuple[WalMark, ...] = ()
-    merged: bool = False
-    base: BaseBackup | None = None
-
-
-@dataclass(frozen=True)
-class RecoveryWindow:
-    """A base backup and the marks that it reaches without a gap, oldest first."""
-
-    record: WalRecord
-    base: BaseBackup
-    marks: tuple[WalMark, ...]
-    _: KW_ONLY
-    has_gap: bool
-    """Whether the chain continues after missing segments."""
-    records: Sequence[WalRecord] = field(repr=False, compare=False)
-    """All records of the stream when it was listed."""
-
-    @property
-    def start(self) -> datetime:
-        return self.base.end.time
-
-    @property
-    def end(self) -> datetime:
-        return self.marks[-1].time
-
-    def mark_for(self, at: datetime | None) -> WalMark:
-        """Return the first mark at or after a time, or else the last one."""
-        return next((mark for mark in self.marks if at and mark.time >= at), self.marks[-1])
-
-    def mark_before(self, at: datetime | None) -> WalMark:
-        """Return the last mark that a recovery to a time passes."""
-        after = self.mark_for(at)
-        passed = [mark for mark in self.marks if after.includes(mark) and mark.time <= (at or after.time)]
-        return passed[-1] if passed else self.base.end
-
-
-def chain_marks(records: Iterable[WalRecord], chain: str) -> list[WalMark]:
-    """Return the marks of a chain in the order of the WAL."""
-    marks = {mark for record in records if record.chain == chain for mark in record.marks}
-    return sorted(marks, key=lambda mark: (mark.timeline, mark.lsn))
-
-
-def chain_files(records: Iterable[WalRecord], chain: str) -> dict[str, WalRecord]:
-    """Return the record with the longest copy of each file of a chain."""
-    best: dict[str, WalRecord] = {}
-    for record in records:
-        for name, size in record.files.items() if record.chain == chain else ():
-            if name not in best or size >= best[name].files[name]:
-                best[name] = record
-    return best
-
-
-def contiguous_files(files: Collection[str], first: int, towards: WalMark) -> Iterator[str]:
-    """Yield the files from segment ``first`` along a mark's history, up to a missing or partial one."""
-    while (name := towards.segment_name(first)) in files:
-        yield name
-        first += 1
-    if name + PARTIAL_SUFFIX in files:
-        yield name + PARTIAL_SUFFIX
-
-
-def recovery_windows(records: Sequence[WalRecord]) -> list[RecoveryWindow]:
-    """Return the window of each usable base backup, oldest first."""
-    names = {"", *(record.name for record in records)}
-    windows = [_build_window(records, record, record.base) for record in records if record.base]
-    usable = (window for window in windows if window.marks and window.base.parent in names)
-    return sorted(usable, key=lambda window: window.start)
-
-
-def _build_window(records: Sequence[WalRecord], record: WalRecord, base: BaseBackup) -> RecoveryWindow:
-    files, first = chain_files(records, record.chain), base.start.segment
-    marks = [mark for mark in chain_marks(records, record.chain) if mark.includes(base.end)]
-    timelines = {mark.timeline: mark for mark in marks}
-    limits = {number: first + len(list(contiguous_files(files, first, mark))) for number, mark in timelines.items()}
-    reached = tuple(takewhile(lambda mark: mark.segment < limits[mark.timeline], marks))
-    return RecoveryWindow(record, base, reached, has_gap=len(reached) < len(marks), records=records)
-
-
-def windows_for(windows: Iterable[RecoveryWindow], at: datetime | None) -> list[RecoveryWindow]:
-    """Return the windows that get closest to a time without passing it, the quickest to recover first."""
-    reach = [(min(window.end, at or window.end), window) for window in windows if not at or window.start <= at]
-    best = max((time for time, _ in reach), default=None)
-    return [window for time, window in reversed(reach) if time == best]
-
-
-def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[datetime, datetime]]:
-    """Join overlapping windows and return their first and last full second."""
-    joined: list[list[datetime]] = []
-    for window in windows:
-        if joined and window.start <= joined[-1][1]:
-            joined[-1][1] = max(joined[-1][1], window.end)
-        else:
-            joined.append([window.start, window.end])
-    round_up = timedelta(microseconds=999_999)
-    rounded = [((start + round_up).replace(microsecond=0), end.replace(microsecond=0)) for start, end in joined]
-    return [(start, max(start, end)) for start, end in rounded]
-
-
-def resume_segment(records: Sequence[WalRecord], chain: str, current: WalMark) -> int | None:
-    """Return the segment with which a server continues a chain, or None if its history has diverged."""
-    marks = chain_marks(records, chain)
-    if not marks:
-        return None
-    last = marks[-1]
-    fork = dict(current.history).get(last.timeline)
-    if last.system != current.system or current.history[: len(last.history)] != last.history:
-        return None
-    if fork is None and not current.includes(last):
-        return None
-    # drkit may have received WAL that never reached the standby that was promoted.
-    first = min(last.lsn, fork or last.lsn) // current.segment_bytes
-    files = contiguous_files(chain_files(records, chain), first, current)
-    segment = first + sum(not name.endswith(PARTIAL_SUFFIX) for name in files)
-    return segment if segment * current.segment_bytes <= current.lsn else None
-
-
-def expired_records(records: Sequence[WalRecord], days: int, now: datetime) -> list[WalRecord]:
-    """Return the records of one stream that a recovery within the last ``days`` does not need.
-
-    At least ``days`` base backups stay, so that neither a wrong clock nor a long outage empties the archive.
-    """
-    cutoff = now - timedelta(days=days)
-    windows = recovery_windows(records)
-    if not windows:
-        return []
-    recent = sum(window.record.created > cutoff for window in windows)
-    needed = {name for window in windows[-max(recent + 1, days) :] for name in (window.record.name, window.base.parent)}
-    starts = {window.record.chain: window.base.start for window in reversed(windows) if window.record.name in needed}
-
-    def is_needed(record: WalRecord) -> bool:
-        start = starts.get(record.chain)
-        # Without the timeline in its first eight digits, a name sorts by position.
-        return start is not None and any(name[8:] >= start.segment_name(start.segment)[8:] for name in record.files)
-
-    return [record for record in records if not (record.created > cutoff or record.name in needed or is_needed(record))]
+_CLOCK_MARGIN = timedelta(minutes=10)
 
 
 class _Reach(Value):
-    """How far this machine has seen a window reach."""
+    """How far this machine has seen a timeline of a chain reach, or when a base backup ended."""
 
     stream: str
     end: datetime
 
 
-@dataclass(frozen=True)
-class WalListing:
-    """The trusted records of each stream, oldest first, and the reason why each other archive is not trusted."""
+def _reaches(records: Iterable[WalRecord]) -> dict[str, _Reach]:
+    reaches: dict[str, _Reach] = {}
+    for record in records:
+        ends = {f"{record.chain}.{mark.timeline}": mark.time for mark in record.marks}
+        ends |= {record.name: record.base.end.time} if record.base else {}
+        for name, end in ends.items():
+            if name not in reaches or reaches[name].end < end:
+                reaches[name] = _Reach(stream=record.stream, end=end)
+    return reaches
 
-    streams: dict[str, list[WalRecord]] = field(default_factory=dict)
-    untrusted: dict[str, str] = field(default_factory=dict)
+
+@dataclass(frozen=True, kw_only=True)
+class WalListing:
+    """The content of the vault. Only an audit fills ``damage`` and ``lost``, and omits what the user has accepted."""
+
+    records: Sequence[WalRecord] = ()
+    """The trusted records, oldest first."""
+    untrusted: Mapping[str, str] = field(default_factory=dict)
+    """The reason why each other archive is not trusted."""
+    damage: Mapping[str, str] = field(default_factory=dict)
+    lost: Sequence[tuple[str, datetime]] = ()
+    """The stream, if known, and the time of each archive that is missing or not trusted."""
+
+    @cached_property
+    def streams(self) -> dict[str, list[WalRecord]]:
+        streams: dict[str, list[WalRecord]] = {}
+        for record in self.records:
+            streams.setdefault(record.stream, []).append(record)
+        return streams
+
+    @cached_property
+    def windows(self) -> list[RecoveryWindow]:
+        return recovery_windows(self.records)
 
 
 @dataclass(frozen=True)
@@ -255,32 +121,31 @@ class WalArchive:
             raise PreflightFailed("cannot archive WAL: the signing key is missing", "run the first drkit backup")
         return signer
 
-    def store(self, record: WalRecord, content: ArchiveInput) -> None:
+    def store(self, record: WalRecord, content: ArchiveInput | None = None) -> None:
         """Sign a record and store it atomically with its content."""
-        payload = base64.b64encode(zlib.compress(record.model_dump_json().encode()))
+        payload = base64.b64encode(zlib.compress(record.model_dump_json(exclude_defaults=True).encode()))
         comment = encode_record("wal", {"zlib": payload.decode()}, self.signer())
-        with self.lock():
-            self.vaults[WAL].store(record.name, content, file_name=WAL, comment=comment)
+        with self.lock(), MemoryStream(b"") as empty:
+            self.vaults[WAL].store(record.name, content or empty, file_name=WAL, comment=comment)
+        self.record_reach([record])
 
     def read(self) -> WalListing:
         """List the vault and check all signatures."""
-        listing, verifier = WalListing(), signing.load_verifier(self.config)
+        records, untrusted, verifier = [], {}, signing.load_verifier(self.config)
         for name, comment in self._comments().items():
             try:
                 payload = decode_record("wal", comment, verifier)["zlib"]
                 record = WalRecord.model_validate_json(zlib.decompress(base64.b64decode(payload)))
             except (VerificationFailed, WrongKey) as error:
-                listing.untrusted[name] = error.message
+                untrusted[name] = error.message
             except ValueError:
-                listing.untrusted[name] = "its record has an unknown format"
+                untrusted[name] = "its record has an unknown format"
             else:
                 if record.name == name:
-                    listing.streams.setdefault(record.stream, []).append(record)
+                    records.append(record)
                 else:
-                    listing.untrusted[name] = f"its record belongs to {record.name}"
-        for records in listing.streams.values():
-            records.sort(key=lambda record: record.created)
-        return listing
+                    untrusted[name] = f"its record belongs to {record.name}"
+        return WalListing(records=sorted(records, key=lambda record: record.created), untrusted=untrusted)
 
     def _comments(self) -> dict[str, str]:
         """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
@@ -309,51 +174,56 @@ class WalArchive:
         )
         return open_checked(self.vaults[vault], entry)
 
-    def record_windows(self, windows: Sequence[RecoveryWindow]) -> None:
-        """Record on this machine how far these windows reach, so that a later deletion is noticed."""
-        for window in windows:
-            file = self._reach_file(window.record.name)
-            if (recorded := file.read()) is None or window.end > recorded.end:
-                file.write(_Reach(stream=window.record.stream, end=window.end))
+    def record_reach(self, records: Iterable[WalRecord]) -> None:
+        """Record on this machine how far these records reach, so that a later deletion is noticed."""
+        for name, reach in _reaches(records).items():
+            self._reach_file(name).write(reach)
 
-    def _reach_file(self, record: str) -> StateFile[_Reach | None]:
-        return StateFile(self.directory / "windows" / record, _Reach, default=None)
+    def _reach_file(self, name: str) -> StateFile[_Reach | None]:
+        return StateFile(self.directory / "reach" / name, _Reach, default=None)
 
-    def audit(self, now: datetime) -> tuple[WalListing, dict[str, str]]:
-        """Return the listing without unusable base backups, and a message for each record that shows damage."""
+    def audit(
+        self, now: datetime, local_records: Callable[[Sequence[WalRecord]], Iterable[WalRecord]] = lambda _: ()
+    ) -> WalListing:
+        """Return the listing without unusable base backups, and with its damage."""
         # Read first: WAL that is stored after the listing would look missing.
-        recorded = {file.name: self._reach_file(file.name).read() for file in self.directory.glob("windows/[!.]*")}
-        listing = self.read()
-        problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listing.untrusted.items()}
-        bases = [(record, record.base) for records in listing.streams.values() for record in records if record.base]
+        recorded = {file.name: self._reach_file(file.name).read() for file in self.directory.glob("reach/[!.]*")}
+        listed = self.read()
+        bases = [(record, record.base) for record in listed.records if record.base and record.base.vault in self.vaults]
         present = self._existing_archives([base for _, base in bases])
-        for record, base in bases:
-            if base.archive not in present:
-                listing.streams[record.stream].remove(record)
-        windows = {
-            window.record.name: window for records in listing.streams.values() for window in recovery_windows(records)
-        }
+        records = [record for record in listed.records if not record.base or record.base.archive in present]
+        local = list(local_records(records))
+        records += local
+        problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listed.untrusted.items()}
+        lost = {name: ("", archive_names.point_time(name.removeprefix(self.prefix(WAL))) or now) for name in problems}
+        windows = {window.record.name: window for window in recovery_windows(records)}
         for record, base in bases:
             if record.name not in windows:
                 problems[record.name] = f"{record.stream}: the base backup {base.archive} or its WAL is missing"
             elif windows[record.name].has_gap:
                 end = format_timestamp(windows[record.name].end)
                 problems[record.name] = f"{record.stream}: the WAL has a gap after {end}"
+        actual = _reaches((*listed.records, *local))
         for name, reach in recorded.items():
-            created = archive_names.point_time(name.removeprefix(self.prefix(WAL))) or now
-            is_needed = now - created < timedelta(days=self.days)
-            if reach and is_needed and (name not in windows or windows[name].end < reach.end):
-                end = format_timestamp_ms(reach.end)
-                problems.setdefault(name, f"{reach.stream}: archives that reached {end} are missing")
+            # Retention goes by this machine's clock, and by the start of a base backup.
+            created = archive_names.point_time(name.removeprefix(self.prefix(WAL)))
+            if reach is None or now - (created or reach.end - _CLOCK_MARGIN) >= timedelta(days=self.days):
+                continue
+            if name not in actual or actual[name].end < reach.end:
+                problems[name] = f"{reach.stream}: archives that reached {format_timestamp_ms(reach.end)} are missing"
+                lost[name] = reach.stream, reach.end
         accepted = self.accepted_damage.read()
-        return listing, {name: text for name, text in problems.items() if accepted.get(name) != text}
+        damage = {name: text for name, text in problems.items() if accepted.get(name) != text}
+        return replace(listed, records=records, damage=damage, lost=[lost[name] for name in damage if name in lost])
 
     def _existing_archives(self, bases: Sequence[BaseBackup]) -> set[str]:
         names: set[str] = set()
         for vault in {base.vault for base in bases}:
             try:
                 names |= {item.name for item in self.vaults[vault].archives()}
-            except VaultLocked:  # a running backup must not hide the state of the WAL
+            except NoRepository:
+                continue
+            except DrkitError:  # a locked or unreachable vault must not hide the state of the WAL, or of other streams
                 names |= {base.archive for base in bases if base.vault == vault}
         return names
 

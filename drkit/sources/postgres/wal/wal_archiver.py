@@ -1,20 +1,18 @@
 """The archiving service: batches of WAL and base backups of each stream.
 
-``pg_receivewal`` writes to a spool directory, and batches go from there to the vault. A segment stays in the spool
-until a merged archive has it, so a crash at any moment loses nothing. One process at a time owns the spool. Other
-commands request a batch from that process through ``archive_now``.
+One process at a time owns a stream's spool. Other commands request a batch from that process through ``archive_now``.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 import re
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -23,37 +21,30 @@ from typing import Any, NoReturn
 from drkit.common import process, state
 from drkit.common.config.sections import WAL
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, SourceFailed, SourceInterrupted, WrongKey
-from drkit.common.state_files import StateFile
-from drkit.common.streams import MemoryStream, PipeReader, TeeReader, background_stream
+from drkit.common.streams import PipeReader, TeeReader, background_stream
 from drkit.common.tar import read_tar
-from drkit.common.values import Value
 from drkit.common.waiting import poll
 from drkit.sources.postgres.client.database_access import LocalDumpProcess
-from drkit.sources.postgres.wal import wal_archive
-from drkit.sources.postgres.wal.replication import Connection, ServerProfile, SlotDropped, WalMark, WalPrimary
-from drkit.sources.postgres.wal.wal_archive import (
-    PARTIAL_SUFFIX,
-    BaseBackup,
-    RecoveryWindow,
-    WalArchive,
-    WalRecord,
-    recovery_windows,
-)
+from drkit.sources.postgres.wal.replication import COMMITS_PER_MARK, Connection, Heartbeat, SlotDropped, WalPrimary
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_format import PARTIAL_SUFFIX
+from drkit.sources.postgres.wal.wal_history import find_divergence, is_own_restore
+from drkit.sources.postgres.wal.wal_marks import WalMark, thin_marks
+from drkit.sources.postgres.wal.wal_spool import BatchAttempt, ChainSpool, WalDiverged, WalSpool
 from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
+from drkit.sources.postgres.wal.wal_windows import BaseBackup, RecoveryWindow, StoredSegments, WalRecord, marks_of
 from drkit.vault.points import archive_names
 from drkit.vault.vault import StoredArchive
 
 BATCH_SECONDS = 45.0
 """Leaves time for the upload within a recovery point objective of one minute."""
-MERGE_BATCHES = 80
-"""The batches of one hour."""
-_MAX_FILES = 64
-"""Limits an archive, and the stored segments that wait in the spool, to 1 GiB."""
+IDLE_BATCHES = 3
+"""While nothing commits, only one in this many batches is stored. Each costs Borg's list of archives."""
+_STALL_SECONDS = 300.0
 _MIN_FREE_BYTES = 512 * 1024**2
 _CONFIRM_SECONDS = 10.0
 _RETRY_SECONDS = 5.0
 _POLL_SECONDS = 0.2
-_SEGMENT = re.compile(r"[0-9A-F]{24}(\.partial)?")
 _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
 """Matches "requested WAL segment … has already been removed" in any language: other messages quote file names."""
 
@@ -66,121 +57,34 @@ _MAX_MANIFEST_BYTES = 256 * 1024**2
 _SUMMARIZE_WAL_QUERY = "select from pg_settings where name = 'summarize_wal' and setting = 'on'"
 
 
-class BatchAttempt(Value):
-    """The outcome of an attempt to store a batch: its chain and mark, or an error."""
+@dataclass(kw_only=True)
+class _Receiver:
+    """A running ``pg_receivewal``."""
 
-    started: datetime | None = None
-    chain: str = ""
-    mark: WalMark | None = None
-    error: str = ""
-    hint: str = ""
-    slot_dropped: bool = False
+    primary: WalPrimary
+    child: subprocess.Popen[bytes]
+    stderr: process.TailReader
+    chain: ChainSpool
+    newest: WalMark
+    pending: list[tuple[datetime, WalMark]]
+    """The marks that are not in the vault yet, with the local time just before each."""
+    idle_batches: int = IDLE_BATCHES
+    """How many batches in a row had no commit since one was stored."""
+    position: int = 0
+    advanced_at: float = field(default_factory=time.monotonic)
+    heartbeats: ExitStack = field(default_factory=ExitStack)
 
+    def record_heartbeat(self, heartbeat: Heartbeat) -> None:
+        if self.child.poll() is None:  # otherwise another server may have answered
+            self.chain.record_heartbeat(heartbeat)
 
-class WalSpool:
-    """The WAL of one stream on this machine, in a directory for each chain."""
-
-    def __init__(self, archive: WalArchive, stream: str) -> None:
-        self._archive, self._stream = archive, stream
-        self.directory = archive.directory / "streams" / archive_names.slug(stream)
-        self.last_attempt = StateFile(self.directory / "status.json", BatchAttempt, default=BatchAttempt())
-        self.records: list[WalRecord] = []
-        self.databases: dict[str, str] = {}
-
-    @contextmanager
-    def lock(self, wait: float = 0) -> Iterator[None]:
-        """Take ownership of the spool, or raise ``ClusterBusy`` after ``wait`` seconds."""
-        with state.exclusive_lock("spool", "WAL archiving", wait, ClusterBusy, lambda _: None, self.directory):
-            yield
-
-    def reload(self) -> None:
-        self.records = self._archive.read().streams.get(self._stream, [])
-
-    def drain(self) -> None:
-        """Store and remove what a stopped receiver has left."""
-        for directory in self.directory.glob("spool/*"):
-            self._merge(directory.name, ())
-            shutil.rmtree(directory)
-
-    def store(self, chain: str, marks: Sequence[WalMark]) -> None:
-        """Store the new WAL as a batch, or merge the batches if that is due."""
-        files, stored = self._files(chain), wal_archive.chain_files(self.records, chain)
-        if len(self._covered_batches(chain, files)) >= MERGE_BATCHES or len(files) >= _MAX_FILES:
-            self._merge(chain, marks)
-        else:
-            new = {name: data for name, data in files.items() if isinstance(data, bytes) or name not in stored}
-            self._store(chain, new, marks, merged=False)
-        self._archive.record_windows(wal_archive.recovery_windows(self.records))
-
-    def _files(self, chain: str) -> dict[str, Path | bytes]:
-        """Return the path of each complete segment, and the current content of a partial one."""
-        while True:
-            files: dict[str, Path | bytes] = {}
-            with suppress(FileNotFoundError):  # a partial segment was completed in between
-                for path in sorted((self.directory / "spool" / chain).glob("*")):
-                    if _SEGMENT.fullmatch(path.name):
-                        files[path.name] = _read_segment(path) if path.suffix else path
-                return {name: data for name, data in files.items() if data}
-
-    def _covered_batches(self, chain: str, files: dict[str, Path | bytes]) -> list[WalRecord]:
-        """Return the unmerged batches whose entire content is in these files."""
-
-        def is_covered(name: str, size: int) -> bool:
-            data = files.get(name.removesuffix(PARTIAL_SUFFIX)) or files.get(name, b"")
-            return not isinstance(data, bytes) or len(data) >= size
-
-        batches = (record for record in self.records if record.chain == chain and not (record.merged or record.base))
-        return [record for record in batches if all(is_covered(*file) for file in record.files.items())]
-
-    def _merge(self, chain: str, marks: Sequence[WalMark]) -> None:
-        files = self._files(chain)
-        if not files:
-            return
-        self.reload()
-        batches, names = self._covered_batches(chain, files), list(files)
-        marks = [*wal_archive.chain_marks(batches, chain), *marks]
-        self.databases |= {source: name for batch in batches for source, name in batch.databases.items()}
-        while names:
-            part, names = names[:_MAX_FILES], names[_MAX_FILES:]
-            self._store(chain, {name: files[name] for name in part}, () if names else marks, merged=True)
-        replaced = [batch.name for batch in batches]
-        with self._archive.lock():
-            self._archive.vaults[WAL].delete(replaced)
-        self.records = [record for record in self.records if record.name not in replaced]
-        for data in files.values():
-            if not isinstance(data, bytes):
-                data.unlink()
-
-    def _store(self, chain: str, files: dict[str, Path | bytes], marks: Sequence[WalMark], *, merged: bool) -> None:
-        digest, sizes = hashlib.sha256(), {}
-        for name, data in files.items():
-            digest.update(content := _read_segment(data))
-            sizes[name] = len(content)
-        record = WalRecord(
-            name=self._archive.new_name(WAL),
-            stream=self._stream,
-            chain=chain,
-            created=datetime.now(UTC),
-            size=sum(sizes.values()),
-            sha256=digest.hexdigest(),
-            databases=self.databases,
-            files=sizes,
-            marks=tuple(marks),
-            merged=merged,
-        )
-
-        def concatenate(write: Callable[[bytes], None]) -> dict[str, Any]:
-            for data in files.values():
-                write(_read_segment(data))
-            return {}
-
-        with background_stream(concatenate, lambda: None) as stream:
-            self._archive.store(record, stream)
-        self.records.append(record)
-
-
-def _read_segment(data: Path | bytes) -> bytes:
-    return data if isinstance(data, bytes) else data.read_bytes().rstrip(b"\0")
+    def add_mark(self, started: datetime, mark: WalMark) -> None:
+        last = self.newest
+        is_idle = last.commits and last.commits[1] >= last.xid and mark.xid == last.xid + COMMITS_PER_MARK
+        self.idle_batches += 1 if is_idle and mark.sources == last.sources else IDLE_BATCHES
+        self.newest = mark.replace(diverged=last.diverged, successor=last.successor)
+        self.pending.append((started, self.newest))
+        self.chain.newest_mark.write(self.newest)
 
 
 class WalArchiver:
@@ -190,16 +94,14 @@ class WalArchiver:
         self._archive, self._stream = archive, stream
         self.spool = WalSpool(archive, stream.name)
         self._connection = ExitStack()
-        self._running: tuple[WalPrimary, subprocess.Popen[bytes], process.TailReader] | None = None
-        self._chain = self._broken_chain = ""
-        self._pending: list[tuple[datetime, WalMark]] = []
-        """The marks that are not in the vault yet, with the local time just before each."""
+        self._receiver: _Receiver | None = None
+        self._broken_chain = self._diverged_chain = ""
 
     def close(self) -> None:
-        self._running, self._pending = None, []
+        self._receiver = None
         self._connection.close()
 
-    def store_batch(self) -> bool:
+    def store_batch(self, *, even_if_idle: bool = True) -> bool:
         """Store the WAL up to now, and return False if the receiver is still catching up.
 
         If the server is lost, what it has sent is stored before the error is raised. If the vault fails, the receiver
@@ -208,104 +110,152 @@ class WalArchiver:
         started = datetime.now(UTC)
         try:
             try:
-                received = self._receive(started)
+                receiver = self._receive(started)
+                return self._store(receiver) if even_if_idle or receiver.idle_batches >= IDLE_BATCHES else True
             except (SourceFailed, PreflightFailed):
                 self.close()
                 self.spool.drain()
                 raise
-            confirmed = [(at, mark) for at, mark in self._pending if mark.lsn <= received]
-            self.spool.store(self._chain, [mark for _, mark in confirmed[-MERGE_BATCHES:]])
         except SourceInterrupted as error:
             self._archive.reporter.warn(error.message)
             return False
-        except DrkitError as error:
-            failure = BatchAttempt(
-                started=started, error=error.message, hint=error.hint, slot_dropped=isinstance(error, SlotDropped)
-            )
-            self.spool.last_attempt.write(failure)
+        except Exception as error:
+            failure = as_stream_error(self._stream, error)
+            attempt = BatchAttempt(started=started, error=failure.message, hint=failure.hint)
+            self.spool.last_attempt.write(attempt.replace(slot_dropped=isinstance(error, SlotDropped)))
             raise
-        del self._pending[: len(confirmed)]
+
+    def _store(self, receiver: _Receiver) -> bool:
+        confirmed = [(at, mark) for at, mark in receiver.pending if mark.lsn < receiver.position]
+        try:
+            receiver.chain.store(thin_marks(mark for _, mark in receiver.pending))
+        except WalDiverged:
+            self._diverged_chain = receiver.chain.name
+            raise
+        del receiver.pending[: len(confirmed)]
+        receiver.idle_batches = IDLE_BATCHES if receiver.pending else 0
         for at, mark in confirmed[-1:]:
-            self.spool.last_attempt.write(BatchAttempt(started=at, chain=self._chain, mark=mark))
+            self.spool.last_attempt.write(BatchAttempt(started=at, chain=receiver.chain.name, mark=mark))
         return bool(confirmed)
 
-    def wait(self, since: float, *, failed: bool) -> None:
-        """Wait until the next batch is due or requested, or the receiver has exited."""
-        request = self.spool.directory / "request"
-
-        def is_due() -> bool:
-            return request.exists() or bool(
-                self._running and (self._running[1].poll() is not None or self._disk_is_full())
-            )
-
+    def wait(self, since: float, *, failed: bool) -> bool:
+        """Wait until the next batch is due or the receiver has exited. Return whether a batch was requested."""
+        request, receiver = self.spool.directory / "request", self._receiver
         poll(
-            is_due,
+            lambda: request.exists() or (receiver and (receiver.child.poll() is not None or self._disk_is_full())),
             seconds=_RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic(),
             interval=_POLL_SECONDS,
         )
-        request.unlink(missing_ok=True)
+        if requested := request.exists():
+            request.unlink()
+        return requested
 
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self.spool.directory).free < _MIN_FREE_BYTES
 
-    def _receive(self, started: datetime) -> int:
-        """Write a mark, wait briefly for it to arrive, and return the position that is on disk."""
-        if self._disk_is_full():
+    def _receive(self, started: datetime) -> _Receiver:
+        """Write a mark, and wait briefly for it to arrive."""
+        if self._receiver and self._disk_is_full():
             self.close()
-        primary, receiver, stderr = self._running = self._running or self._connect()
+        receiver = self._receiver = self._receiver or self._connect(started)
+        primary, last = receiver.primary, receiver.newest
+        if receiver.child.poll() is not None:
+            raise self._explain_stop(receiver)
         with primary.session() as session:
             primary.drop_slot_if_unsafe(session)
             mark = primary.mark(session)
-            self.spool.databases = self._stream.databases(session)
-            self._pending.append((started, mark))
-            received = poll(
+            if (mark.system, mark.timeline, mark.history) != (last.system, last.timeline, last.history):
+                raise SourceFailed(f"{self._stream.name}: another server has become the primary", transient=True)
+            receiver.heartbeats.close()  # they start again from the server's clock
+            receiver.heartbeats.enter_context(primary.heartbeats(session, receiver.record_heartbeat))
+            position = poll(
                 lambda: primary.received_lsn(session),
-                until=lambda lsn: (lsn or 0) >= mark.lsn or receiver.poll() is not None,
+                until=lambda lsn: (lsn or 0) > mark.lsn or receiver.child.poll() is not None,
                 seconds=_CONFIRM_SECONDS,
                 interval=_POLL_SECONDS,
             )
-        if receiver.poll() is None and received is not None:
-            return received
-        reason = process.tail(stderr.text()) or "it is not connected to the primary"
-        if _SEGMENT_REMOVED.search(reason) and wal_archive.chain_marks(self.spool.records, self._chain):
-            self._broken_chain = self._chain
-            raise SourceInterrupted(
-                f"{self._stream.name}: the server has removed WAL that was not archived: there is a gap"
-            )
-        raise SourceFailed(f"{self._stream.name}: pg_receivewal stopped: {reason}", "drkit check", transient=True)
+        if position is None or receiver.child.poll() is not None:
+            raise self._explain_stop(receiver)
+        receiver.add_mark(started, mark)
+        if position != receiver.position:
+            receiver.position, receiver.advanced_at = position, time.monotonic()
+        elif time.monotonic() - receiver.advanced_at > _STALL_SECONDS:
+            raise SourceFailed(f"{self._stream.name}: no WAL has arrived for {_STALL_SECONDS:.0f} s", transient=True)
+        return receiver
 
-    def _connect(self) -> tuple[WalPrimary, subprocess.Popen[bytes], process.TailReader]:
+    def _explain_stop(self, receiver: _Receiver) -> SourceFailed:
+        name, reason = self._stream.name, process.tail(receiver.stderr.text()) or "it is not connected to the primary"
+        if _SEGMENT_REMOVED.search(reason) and marks_of(receiver.chain.records):
+            self._broken_chain = receiver.chain.name
+            return SourceInterrupted(f"{name}: the server has removed WAL that was not archived: there is a gap")
+        hint = "this is normal during a restart or failover; if it lasts: drkit check"
+        return SourceFailed(f"{name}: pg_receivewal stopped: {reason}", hint, transient=True)
+
+    def _connect(self, started: datetime) -> _Receiver:
         self.close()
         self._archive.signer()
         primary = self._connection.enter_context(self._stream.connect())
         with primary.session() as session:
-            primary.create_slot(session)
+            acknowledged = primary.create_slot(session)
+        self.spool.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.spool.drain()
         if self._disk_is_full():  # only now, so that an unsafe slot is dropped all the same
             raise PreflightFailed(f"cannot receive WAL: the disk of {self.spool.directory} is full", "free some space")
-        self.spool.reload()
-        if not self.spool.records:
+        records = self._archive.read().streams.get(self._stream.name, [])
+        if not records:
             with self._archive.lock():
                 self._archive.vaults[WAL].create()
-        self.spool.drain()
         with primary.session() as session:
             _require_free_slot(primary, session)
-            directory = self._prepare_spool(primary.mark(session))
-            options = (f"--directory={directory}", f"--slot={primary.slot}", "--synchronous", "--no-loop")
-            receiver = primary.start(session, "pg_receivewal", *options)
-            self._connection.callback(process.stop, receiver)
-        assert receiver.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        return primary, receiver, process.TailReader(receiver.stderr)
+            mark = primary.mark(session)
+            chain, mark = self._prepare_chain(
+                records, mark.replace(successor=primary.find_successor(mark)), acknowledged
+            )
+            options = (f"--directory={chain.directory}", f"--slot={primary.slot}", "--synchronous", "--no-loop")
+            child = primary.start(session, "pg_receivewal", *options)
+            self._connection.callback(process.stop, child)
+        assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+        stderr, pending = process.TailReader(child.stderr), [(started, mark)]
+        receiver = _Receiver(primary=primary, child=child, stderr=stderr, chain=chain, newest=mark, pending=pending)
+        self._connection.enter_context(receiver.heartbeats)
+        return receiver
 
-    def _prepare_spool(self, current: WalMark) -> Path:
+    def _prepare_chain(self, records: list[WalRecord], mark: WalMark, acknowledged: int) -> tuple[ChainSpool, WalMark]:
         """Continue the newest chain or start one. An empty partial segment tells pg_receivewal where to begin."""
-        self._chain = next((record.chain for record in reversed(self.spool.records) if record.marks), "")
-        segment = wal_archive.resume_segment(self.spool.records, self._chain, current)
-        if segment is None or self._chain == self._broken_chain:
-            self._chain, segment = archive_names.new_point_id(datetime.now(UTC)), current.segment
-        directory = self.spool.directory / "spool" / self._chain
-        directory.mkdir(mode=0o700, parents=True)
-        (directory / (current.segment_name(segment) + PARTIAL_SUFFIX)).touch(mode=0o600)
-        return directory
+        chain = self.spool.chain(next((record.chain for record in reversed(records) if record.marks), "none"), records)
+        earlier, segment = marks_of(chain.records), None
+        if earlier and not is_own_restore(earlier[-1], mark):
+            mark = mark.replace(diverged=chain.name == self._diverged_chain)
+            if reason := find_divergence(earlier, mark):
+                self._archive.reporter.warn(f"{self._stream.name}: {reason}; a new chain starts; see: drkit status")
+            elif chain.name != self._broken_chain:
+                segment = resume_segment(StoredSegments(chain.records), earlier[-1], mark, acknowledged)
+        if segment is None:
+            chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), ())
+        chain.directory.mkdir(mode=0o700, parents=True)
+        chain.newest_mark.write(mark)
+        name = segment or mark.segment_name(mark.floor // mark.segment_bytes)
+        (chain.directory / (name + PARTIAL_SUFFIX)).touch(mode=0o600)
+        return chain, mark
+
+
+def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, acknowledged: int) -> str | None:
+    """Return the segment with which a server continues a chain, or None if the chain is ahead of the server.
+
+    Some stored WAL is received again: only a comparison reveals a server that was rolled back and has caught up.
+    That is not needed if the slot's position, ``acknowledged``, shows that this server has sent all of it.
+    """
+    end, fork = stored.end_from(last.segment, last), dict(current.history).get(last.timeline)
+    if fork is None and end > current.lsn:
+        return None
+    # drkit may have received WAL that never reached the standby that was promoted.
+    position = end if fork is None and acknowledged == end else min(end, fork or end) - 1
+    return last.segment_name(position // last.segment_bytes)
+
+
+def as_stream_error(stream: WalStream, error: Exception) -> DrkitError:
+    """Turn any error into one of this stream, because one server must not be able to stop the others."""
+    return error if isinstance(error, DrkitError) else SourceFailed(f"{stream.name}: unexpected: {error!r:.300}")
 
 
 def _require_free_slot(primary: WalPrimary, session: Connection) -> None:
@@ -325,15 +275,15 @@ def archive_now(archive: WalArchive, stream: WalStream) -> tuple[str, WalMark]:
             while not archiver.store_batch():
                 process.check_interrupt()
 
-    status = run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
+    status = _run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
     if status.mark is None:  # the owner may just have noticed a failover; it reconnects for the next batch
-        status = run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
+        status = _run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
     if status.mark is None:
         raise SourceFailed(status.error, status.hint, transient=True)
     return status.chain, status.mark
 
 
-def run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> BatchAttempt:
+def _run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> BatchAttempt:
     """Run ``work`` as the spool's owner, or else have the owner attempt a batch. Return the status afterwards."""
     since, requested = datetime.now(UTC), False
 
@@ -361,34 +311,40 @@ def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, Wal
     """
     directory = WalSpool(archive, stream.name).directory
     with state.exclusive_lock("base", "a base backup", math.inf, ClusterBusy, lambda _: None, directory):
-        chain, start = archive_now(archive, stream)
+        with archive.reporter.task(f"archiving the WAL of {stream.name}"):
+            chain, start = archive_now(archive, stream)
         now = datetime.now(UTC)
-        records = archive.audit(now)[0].streams.get(stream.name, [])
-        windows = [window for window in recovery_windows(records) if start in window.marks]
+        windows = [window for window in archive.audit(now).windows if _leads_to(window, chain, start)]
         if any(timedelta() <= now - window.record.created < BASE_INTERVAL for window in windows):
             return start, None
         manifests = directory / "manifests"
         name, parent = archive.new_name(WAL), _find_parent(archive, stream, windows, manifests)
         try:
-            stored, server = _store_base(archive, stream, manifests / (parent or name), incremental=bool(parent))
+            stored = _store_base(archive, stream, start, manifests / (parent or name), incremental=bool(parent))
         except SourceFailed as error:
             if not parent:
                 raise
             archive.reporter.warn(f"taking a full base backup, because the incremental one failed: {error.message}")
             parent = ""
-            stored, server = _store_base(archive, stream, manifests / name, incremental=False)
+            stored = _store_base(archive, stream, start, manifests / name, incremental=False)
         end_chain, end = archive_now(archive, stream)
         if (end_chain, end.timeline) != (chain, start.timeline):
             raise SourceFailed(f"{stream.name}: a failover or a gap interrupted the base backup", transient=True)
         vault = stream.entries[0].vaults[0]
-        base = BaseBackup(vault=vault, archive=stored.archive.name, start=start, end=end, server=server, parent=parent)
+        base = BaseBackup(vault=vault, archive=stored.archive.name, start=start, end=end, parent=parent)
         record = WalRecord(
             name=name, stream=stream.name, chain=chain, created=now, size=stored.size, sha256=stored.sha256, base=base
         )
-        with MemoryStream(b"") as empty:
-            archive.store(record, empty)
-        archive.record_windows(recovery_windows(archive.read().streams[stream.name]))
+        archive.store(record)
         return end, record
+
+
+def _leads_to(window: RecoveryWindow, chain: str, mark: WalMark) -> bool:
+    """Require a new base backup after a failover that discarded WAL: the WAL before it could not be compared."""
+    if (window.record.chain, window.timeline) != (chain, mark.timeline) or window.marks[-1].lsn < mark.lsn:
+        return False
+    timelines = range(window.base.end.timeline, mark.timeline)
+    return all(mark.includes(old) for record in window.records for old in record.marks if old.timeline in timelines)
 
 
 def _find_parent(archive: WalArchive, stream: WalStream, windows: list[RecoveryWindow], manifests: Path) -> str:
@@ -402,8 +358,8 @@ def _find_parent(archive: WalArchive, stream: WalStream, windows: list[RecoveryW
 
 
 def _store_base(
-    archive: WalArchive, stream: WalStream, manifest: Path, *, incremental: bool
-) -> tuple[StoredArchive, ServerProfile]:
+    archive: WalArchive, stream: WalStream, start: WalMark, manifest: Path, *, incremental: bool
+) -> StoredArchive:
     """Stream ``pg_basebackup`` to the vault. A full backup writes ``manifest``, and an incremental one reads it."""
     vault = stream.entries[0].vaults[0]
     options = ["--pgdata=-", "--format=tar", "--wal-method=none", "--checkpoint=fast", "--label=drkit"]
@@ -422,12 +378,14 @@ def _store_base(
 
     with archive.lock(vault), stream.connect() as primary, archive.reporter.task(f"base backup {stream.name}") as task:
         with primary.session() as session:
-            server, child = primary.profile(session), primary.start(session, "pg_basebackup", *options)
+            if primary.identify(session) != (start.system, start.timeline, start.history):
+                raise SourceFailed(f"{stream.name}: a failover interrupted the base backup", transient=True)
+            child = primary.start(session, "pg_basebackup", *options)
         try:
             running = LocalDumpProcess(child, stream.name, "pg_basebackup")
             with background_stream(copy_and_save_manifest, running.abort, running.finish) as output:
                 name = archive.new_name("base")
-                return archive.vaults[vault].store(name, output, file_name="base.tar", progress=task.update), server
+                return archive.vaults[vault].store(name, output, file_name="base.tar", progress=task.update)
         finally:
             process.stop(child)
 
@@ -439,23 +397,23 @@ def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
 
 
 def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    last_error = ""
+    last_error, requested = "", False
     with closing(WalArchiver(archive, stream)) as archiver, archiver.spool.lock(math.inf):
         while True:
             started, message = time.monotonic(), ""
             try:
-                if not archiver.store_batch():
+                if not archiver.store_batch(even_if_idle=requested or bool(last_error)):
                     continue
             except WrongKey:
                 raise  # a new process reads the rotated passphrase
-            except Exception as error:  # noqa: BLE001 - one server must not be able to stop the other streams
-                message = error.message_with_hint if isinstance(error, DrkitError) else repr(error)
+            except Exception as error:  # noqa: BLE001 - see as_stream_error
+                message = as_stream_error(stream, error).message_with_hint
             if message and message != last_error:
                 archive.reporter.warn(f"WAL archiving failed: {message}")
             elif last_error and not message:
                 archive.reporter.note(f"{stream.name}: WAL archiving has resumed")
             last_error = message
-            archiver.wait(started, failed=bool(message))
+            requested = archiver.wait(started, failed=bool(message))
 
 
 def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
@@ -468,7 +426,7 @@ def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
             if current != covered:
                 back_up_stream(archive, stream)
                 covered = current
-        except DrkitError as error:
-            archive.reporter.warn(f"the base backup failed: {error.message}")
+        except Exception as error:  # noqa: BLE001 - see as_stream_error
+            archive.reporter.warn(f"the base backup failed: {as_stream_error(stream, error).message}")
             process.pause(_BASE_RETRY_SECONDS)
         process.pause(1.0)

@@ -5,23 +5,31 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import NoReturn
 
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
+from drkit.common.config.sections import DATABASES, WAL, Database, source_names
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
-from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.wal_archiver import WalSpool, archiver_loops, back_up_stream
-from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.wal_archiver import archiver_loops, as_stream_error, back_up_stream
+from drkit.sources.postgres.wal.wal_history import (
+    MAX_LAG_SECONDS,
+    SourceHistory,
+    choose_recovery,
+    predict_absence,
+    read_history,
+    recoverable_periods,
+)
+from drkit.sources.postgres.wal.wal_spool import WalSpool
+from drkit.sources.postgres.wal.wal_streams import configured_streams, source_of
 from drkit.sources.postgres.wal.wal_verification import verify_archive
-from drkit.steps.continuous_archive import ContinuousStatus, StreamBackup
+from drkit.sources.postgres.wal.wal_windows import WalRecord, expired_records
+from drkit.steps.continuous_archive import ChangedHistory, ContinuousStatus, StreamBackup
 from drkit.steps.finding_log import FindingLog
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog
-
-MAX_LAG_SECONDS = 300
 
 
 @dataclass(frozen=True)
@@ -36,12 +44,16 @@ class ContinuousWal:
         for stream in configured_streams(self.archive.config):
             try:
                 mark, base = back_up_stream(self.archive, stream)
-            except DrkitError as error:
+            except Exception as failure:  # noqa: BLE001 - see as_stream_error
+                error = as_stream_error(stream, failure)
                 reporter.warn(f"continuous archiving failed: {error.message_with_hint}")
                 results[stream.name] = StreamBackup(error=error.message)
             else:
                 reporter.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")
                 results[stream.name] = StreamBackup(until=mark.time, base_backup=base is not None)
+        with suppress(DrkitError):  # reported above
+            for change in self.changed_histories():
+                reporter.warn(f"{change.message}; a restore will ask which state to use; see: drkit status")
         return results
 
     def loops(self) -> Sequence[Callable[[], NoReturn]]:
@@ -56,45 +68,68 @@ class ContinuousWal:
     def expired(self, now: datetime, *, update_state: bool) -> dict[str, list[str]]:
         return plan_pruning(self.archive, now, update_state=update_state)
 
-    def damage(self, now: datetime) -> dict[str, str]:
-        return self.archive.audit(now)[1]
+    def damage(self, now: datetime) -> Mapping[str, str]:
+        return self.archive.audit(now).damage
 
     def accept(self, damage: Mapping[str, str]) -> None:
         self.archive.accepted_damage.write({**self.archive.accepted_damage.read(), **damage})
 
+    def changed_histories(self) -> Sequence[ChangedHistory]:
+        changes = [
+            (item.source, change) for item in _histories(self.archive, self.archive.read()) for change in item.changes
+        ]
+        result = []
+        for stream in dict.fromkeys(change.stream for _, change in changes):
+            own = {f"{source}: {change.message}": change.ended for source, change in changes if change.stream == stream}
+            name, now = self.archive.new_name(WAL), datetime.now(UTC)
+            record = WalRecord(name=name, stream=stream, chain="", created=now, accepts=max(own.values()))
+            result.append(ChangedHistory(stream, "; ".join(own), partial(self.archive.store, record)))
+        return result
 
-def streams_with_source(listing: WalListing, source: str) -> list[str]:
-    """Return the streams that have a source or a prefix of sources, the most recently active one first."""
-    records = [record for records in listing.streams.values() for record in records]
-    records.sort(key=lambda record: record.created, reverse=True)
-    streams = (record.stream for record in records if any(source_matches(name, source) for name in record.databases))
-    return list(dict.fromkeys(streams))
+
+def _histories(archive: WalArchive, listing: WalListing) -> list[SourceHistory]:
+    return [read_history(listing, source_of(entry)) for entry in archive.config.wal_databases]
 
 
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
     """Return the status of each source with ``continuous: true``."""
-    sources = [source for entry in archive.config.wal_databases for source in source_names(entry)]
+    entries = archive.config.wal_databases
     try:
-        listing, damage = archive.audit(now)
+        listing = archive.audit(now)
     except DrkitError as error:
+        sources = [source for entry in entries for source in source_names(entry)]
         return tuple(ContinuousStatus(source=source, problem=error.message) for source in sources)
-    statuses = []
-    for source in sources:
-        stream = next(iter(streams_with_source(listing, source)), source.removeprefix("database/"))
-        windows = wal_archive.recovery_windows(listing.streams.get(stream, []))
-        lag = min((max(0, round((now - window.end).total_seconds())) for window in windows), default=None)
-        problems = [text for name, text in damage.items() if name in listing.untrusted or text.startswith(f"{stream}:")]
-        attempt, is_behind = WalSpool(archive, stream).last_attempt.read(), lag is None or lag > MAX_LAG_SECONDS
-        if is_behind:
-            problems.append("there is no base backup yet" if lag is None else f"the archived WAL is {lag} s behind")
-        if is_behind or attempt.slot_dropped:
-            problems.append(attempt.error)
-        periods, problem = (
-            tuple(wal_archive.recoverable_periods(windows)),
-            "; ".join(filter(None, dict.fromkeys(problems))),
+    return tuple(status for entry in entries for status in _entry_status(archive, listing, entry, now))
+
+
+def _entry_status(
+    archive: WalArchive, listing: WalListing, entry: Database, now: datetime
+) -> Iterator[ContinuousStatus]:
+    history = read_history(listing, source_of(entry))
+    stream = history.periods[-1].stream if history.periods else history.source.removeprefix("database/")
+    lag = min((max(0, round((now - window.end).total_seconds())) for window in history.windows), default=None)
+    own = tuple(f"{name}:" for name in {stream, *history.streams})
+    problems = [text for name, text in listing.damage.items() if name in listing.untrusted or text.startswith(own)]
+    attempt, is_behind = WalSpool(archive, stream).last_attempt.read(), lag is None or lag > MAX_LAG_SECONDS
+    hint = "drkit runbook archives-missing" if problems else "drkit check"
+    if lag and is_behind:
+        problems.append(f"the archived WAL is {lag} s behind")
+    if is_behind or attempt.slot_dropped:
+        problems.append(attempt.error)
+    for source, refusals in find_refusals(archive, history, entry).items():
+        yield ContinuousStatus(
+            source=source,
+            periods=tuple(recoverable_periods(history.windows)),
+            lag_seconds=lag,
+            problem="; ".join(filter(None, dict.fromkeys([*(error.message for error in refusals), *problems]))),
+            hint="drkit runbook history-changed" if history.changes else hint,
         )
-        statuses.append(ContinuousStatus(source=source, periods=periods, lag_seconds=lag, problem=problem))
-    return tuple(statuses)
+
+
+def find_refusals(archive: WalArchive, history: SourceHistory, entry: Database) -> dict[str, list[DrkitError]]:
+    """Return why a restore of the newest state would stop and ask, for each source of an entry."""
+    choice = choose_recovery(history, archive.config)
+    return {source: [*choice.losses, *predict_absence(history, choice, source)] for source in source_names(entry)}
 
 
 def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> dict[str, list[str]]:
@@ -106,23 +141,24 @@ def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> d
     Raises:
         VerificationFailed: archives are missing or forged.
     """
-    listing, damage = archive.audit(now)
-    if damage:
+    listing = archive.audit(now)
+    if damage := listing.damage:
         raise VerificationFailed(
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
             f"drkit runbook archives-missing; if you know the cause: drkit accept-loss missing/{WAL}",
         )
     cutoff = now - timedelta(days=archive.days)
+    # Until the user has decided, the history before a change may be the only good one.
+    undecided = {stream for history in _histories(archive, listing) if history.changes for stream in history.streams}
     expired = []
-    for records in listing.streams.values():
-        expired += wal_archive.expired_records(records, archive.days, now)
-        if update_state:
-            archive.record_windows(wal_archive.recovery_windows(records))
+    for stream in listing.streams.keys() - undecided:
+        expired += expired_records(listing.streams[stream], archive.days, now)
+    if update_state:
+        archive.record_reach(listing.records)
     # Incremental backups first, then full ones, then their WAL: an interruption leaves no record without its data.
     expired.sort(key=lambda item: (item.base is None, not (item.base and item.base.parent)))
     plan = {WAL: [item.name for item in expired]}
-    records = [item for records in listing.streams.values() for item in records]
-    needed = {item.base.archive for item in records if item.base and item.name not in plan[WAL]}
+    needed = {item.base.archive for item in listing.records if item.base and item.name not in plan[WAL]}
     # Also finds the base backups of interrupted runs. An untrusted record may refer to any of them.
     for vault in () if listing.untrusted else archive.config.vaults_for_group(DATABASES):
         plan[vault] = [

@@ -1,21 +1,30 @@
-"""Recovery of a base backup in a scratch server. The end position is checked against the signed marks."""
+"""Recovery of a base backup in a scratch server.
+
+drkit finds the last commit at or before the requested time, and gives PostgreSQL no WAL after it. PostgreSQL's own
+target would replay everything up to the next commit, including a ``DROP DATABASE``.
+"""
 
 from __future__ import annotations
 
+import os
 import platform
+import re
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 
 from drkit.cluster.sql.sql_session import StatementFailed
 from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
+from drkit.common.clock import format_timestamp_exact
+from drkit.common.config.model import Config
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
-from drkit.common.sandbox import docker_client
+from drkit.common.sandbox import docker_client, sandbox_command
+from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import container
+from drkit.sources.postgres.scratch.locales import SUBSTITUTED
 from drkit.sources.postgres.scratch.server import (
     FULL,
     INCREMENTAL,
@@ -24,41 +33,62 @@ from drkit.sources.postgres.scratch.server import (
     ScratchServer,
     unpack_base_backup,
 )
-from drkit.sources.postgres.scratch.start import start_scratch_server
-from drkit.sources.postgres.wal.replication import ServerProfile, WalMark, format_lsn, parse_lsn
-from drkit.sources.postgres.wal.wal_archive import (
-    PARTIAL_SUFFIX,
-    RecoveryWindow,
-    WalArchive,
-    WalRecord,
-    chain_files,
-    contiguous_files,
-)
+from drkit.sources.postgres.scratch.start import WITH_TIMESCALEDB, start_scratch_server
+from drkit.sources.postgres.wal.replication import LIST_OIDS
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_format import WalReader, open_segment
+from drkit.sources.postgres.wal.wal_marks import ServerProfile, WalMark, format_lsn, parse_lsn
+from drkit.sources.postgres.wal.wal_windows import RecoveryWindow, SegmentPiece, StoredSegments, WalRecord
+from drkit.vault.vault import VaultReader
 
-_NO_LATER_COMMIT = "recovery ended before configured recovery target was reached"
 _PARALLEL_DOWNLOADS = 2
+_BLOCK = 1024**2
+_SAME_LAYOUT = frozenset({"x86_64", "amd64", "aarch64", "arm64"})
+"""Their tables and WAL are alike. Some indexes are not, so only dumps leave a recovery on the other CPU."""
+_LIMITS = {"max_prepared_transactions": 200, "max_locks_per_transaction": 1024, "max_replication_slots": 100}
+_MAX_LIMIT = 20_000
+_TABLESPACE_FAILURE = re.compile(r"FATAL: .*directory")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RecoveredServer:
     """A scratch server that has all commits up to ``time``, and no later one."""
 
     scratch: ScratchServer
     time: datetime
+    profile: ServerProfile
+    databases: dict[str, int]
+    """The OID of each database."""
+    login: str
+    """A database that accepts connections."""
+    has_own_locales: bool
+    can_be_cloned: bool
 
 
-def require_architecture(stream: str, server: ServerProfile) -> None:
+def require_recoverable(config: Config, server: ServerProfile) -> None:
     """Raise ``PreflightFailed`` unless this machine can run the server's files."""
-    if server.architecture != platform.machine():
+    if server.architecture != platform.machine() and {server.architecture, platform.machine()} - _SAME_LAYOUT:
         raise PreflightFailed(
-            f"{stream}: files of a server on {server.architecture} cannot be recovered on {platform.machine()}",
-            f"restore and verify on a machine with {server.architecture}",
+            f"files of a server on {server.architecture} cannot be recovered on {platform.machine()}",
+            f"restore and verify on a machine with the architecture {server.architecture}",
         )
+    try:
+        if programs.find_server_bin_dir(server.major, config.postgresql.bin_dirs):
+            sandbox_command.find_sandbox()
+            return
+        refusal = PreflightFailed(
+            f"a recovery needs the server programs of PostgreSQL {server.major}, or Docker",
+            f"install either (Debian: postgresql-{server.major})",
+        )
+    except PreflightFailed as error:
+        refusal = error
+    if not docker_client.engine_version():
+        raise refusal
 
 
 @contextmanager
 def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) -> Iterator[RecoveredServer]:
-    """Recover to a time, or to the end of the WAL. Leaving the block deletes the server.
+    """Recover to a time, or to the end of the window. Leaving the block deletes the server.
 
     Raises:
         PreflightFailed: this machine cannot run the server.
@@ -66,29 +96,120 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
     """
     import psycopg  # noqa: PLC0415 - slow import
 
-    stream, server, mark = window.record.stream, window.base.server, window.mark_for(at)
-    require_architecture(stream, server)
-    open_ended = at is None or at > window.end
-
-    def start(time: datetime | None) -> ScratchServer:
-        settings = {**server.settings, "recovery_target_timeline": str(mark.timeline)}
-        settings |= {"recovery_target_time": time.isoformat(" ")} if time else {}
-        fetch = partial(_download, archive, window, mark, open_ended=open_ended)
-        seed = ScratchSeed(fetch=fetch, settings=settings, superuser=server.superuser)
-        return _start_server(archive, server, seed, stack)
-
+    stream, recovery = window.record.stream, _Recovery(archive, window, min(at or window.end, window.end))
     with ExitStack() as stack:
         with archive.reporter.task(f"recovering {stream} from its base backup and WAL"):
-            try:
-                scratch = start(at)
-            except VerificationFailed as error:
-                if not (open_ended and _NO_LATER_COMMIT in error.message):
-                    raise
-                scratch, at = start(None), None
+            scratch = recovery.start(stack)
         try:
-            yield RecoveredServer(scratch, _check_end(scratch, window, at))
+            yield recovery.check_end(scratch)
         except (psycopg.Error, StatementFailed) as error:
             raise VerificationFailed(f"{stream}: the recovered server failed: {public_reason(str(error))}") from None
+
+
+class _Recovery:
+    def __init__(self, archive: WalArchive, window: RecoveryWindow, at: datetime) -> None:
+        self._archive, self._window, self._at = archive, window, at
+        self._before, self._after = window.marks_around(at)
+        self._server, self._stop = self._before.server, self._before.floor
+        self._preloads, self._relocates = self._server.has_timescaledb, False
+
+    def start(self, stack: ExitStack) -> ScratchServer:
+        """Start the server. Only a failure reveals a new tablespace without reading all of the WAL."""
+        require_recoverable(self._archive.config, self._server)
+        while True:
+            try:
+                return _start_server(self._archive, self._server, self._seed(), stack)
+            except VerificationFailed as error:
+                if self._preloads and "timescaledb" in error.message:
+                    self._preloads = False  # the other databases do not need it
+                elif not self._relocates and _TABLESPACE_FAILURE.search(error.message):
+                    self._relocates = True
+                else:
+                    raise
+
+    def _seed(self) -> ScratchSeed:
+        settings = {**self._server.settings, "recovery_target_timeline": str(self._window.timeline)}
+        settings["min_wal_size"] = f"{max(80, 2 * self._after.segment_bytes // 1024**2)}MB"
+        for name, least in _LIMITS.items():
+            used = max(mark.server.limits.get(name, 0) for mark in (self._window.base.start, *self._window.marks))
+            settings[name] = str(min(max(least, used), _MAX_LIMIT))
+        settings |= WITH_TIMESCALEDB.settings if self._preloads else {}
+        if self._server.major >= 17:  # noqa: PLR2004 - since then, a trigger can refuse logins
+            settings["event_triggers"] = "off"
+        locales = (*self._server.locales, *self._after.server.locales)
+        return ScratchSeed(fetch=self._fetch, settings=settings, superuser=self._server.superuser, locales=locales)
+
+    def _fetch(self, directory: Path) -> None:
+        segments, mark, first = directory / SEGMENTS, self._after, self._window.base.start.segment
+        segments.mkdir()
+        history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
+        (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
+        names = {mark.segment_name(number): number for number in range(first, mark.segment + 1)}
+        for name in names:
+            (segments / name).touch()
+        _download(self._archive, self._window, list(names), directory)
+        reader = WalReader(segments, names, mark)
+        self._stop = self._find_stop(reader)
+        if self._relocates:
+            reader.relocate_tablespaces(self._window.base.start.lsn)
+        for name, number in names.items():
+            if (size := self._stop - number * mark.segment_bytes) > 0:
+                os.truncate(segments / name, min(size, mark.segment_bytes))
+                os.truncate(segments / name, mark.segment_bytes)
+            else:
+                (segments / name).unlink()
+
+    def _find_stop(self, reader: WalReader) -> int:
+        """Return the end of the last commit at or before the time."""
+        stop = position = self._before.floor
+        for entry in reader.entries(position):
+            position, time = entry.end, entry.time if entry.is_commit else None
+            if position > self._after.lsn or (time and time > self._at):
+                return stop
+            stop = position if time else stop
+        if position < self._after.lsn:
+            raise self._damage(position)
+        return stop
+
+    def _damage(self, position: int) -> VerificationFailed:
+        times = [mark.time for mark in self._window.marks if mark.lsn <= position and mark.time < self._at]
+        return VerificationFailed(
+            f"{self._window.record.stream}: the recovery to {self._at} ended at {format_lsn(position)}",
+            f"for the last state before the damage: --at {format_timestamp_exact(times[-1])}"
+            if times
+            else "the WAL is damaged; choose an earlier time: drkit points",
+        )
+
+    def check_end(self, scratch: ScratchServer) -> RecoveredServer:
+        """Check the position that was reached. At damaged WAL, PostgreSQL just ends the recovery."""
+        login = _find_login(scratch, self._before)
+        with scratch.dsn(login).connect() as session:
+            session.execute("set datestyle = 'ISO'; set timezone = 'UTC'")
+            ((position, last_commit, substituted),) = session.execute(
+                "select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(), current_setting(%s, true)",
+                [SUBSTITUTED],
+            )
+            databases = dict(session.execute(LIST_OIDS).fetchall())
+        if (lsn := parse_lsn(position or "0/0")) < self._stop or (last_commit and last_commit > self._at):
+            raise self._damage(lsn)
+        return RecoveredServer(
+            scratch=scratch,
+            time=self._at,
+            profile=self._server,
+            databases=databases,
+            login=login,
+            has_own_locales=not substituted,
+            can_be_cloned=not self._relocates and self._server.architecture == platform.machine(),
+        )
+
+
+def _find_login(scratch: ScratchServer, mark: WalMark) -> str:
+    import psycopg  # noqa: PLC0415 - slow import
+
+    for name in ("template1", "postgres", *filter(None, mark.databases)):
+        with suppress(psycopg.OperationalError), scratch.dsn(name).connect():
+            return name
+    return "template1"
 
 
 def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed, stack: ExitStack) -> ScratchServer:
@@ -108,45 +229,18 @@ def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed,
     return stack.enter_context(start_scratch_server(server.major, config, staging, reporter, seed))
 
 
-def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | None) -> datetime:
-    """Return the time that was reached. At missing or damaged WAL, PostgreSQL just ends the recovery."""
-    after = window.mark_for(at)
-    with scratch.dsn("template1").connect() as session:
-        session.execute("set datestyle = 'ISO'; set timezone = 'UTC'")
-        ((position, last_commit, committed),) = session.execute(
-            """select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(),
-                      case when %(xid)s < txid_snapshot_xmax(txid_current_snapshot())
-                           then txid_status(%(xid)s) = 'committed' end""",
-            {"xid": window.mark_before(at).xid},
-        )
-    lsn, last_commit = parse_lsn(position or "0/0"), last_commit or window.start
-    reached_target = lsn >= after.lsn
-    if at is not None:
-        reached_target = last_commit <= at and (at > after.time or lsn < after.lsn)
-    if not (committed and reached_target):
-        raise VerificationFailed(
-            f"{window.record.stream}: the recovery to {at or after.time} ended at {last_commit} ({position})",
-            "the WAL is damaged; choose an earlier time: drkit points",
-        )
-    return at or max(last_commit, after.time)
-
-
-def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, directory: Path, *, open_ended: bool) -> None:
-    segments, first = directory / SEGMENTS, window.base.start.segment
-    segments.mkdir()
-    history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
-    (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
-
+def _download(archive: WalArchive, window: RecoveryWindow, names: Sequence[str], directory: Path) -> None:
     def fetch_segments(records: Sequence[WalRecord]) -> None:
-        files = chain_files(records, window.record.chain)
-        names = list(contiguous_files(files, first, mark))[: None if open_ended else mark.segment - first + 1]
+        stored, needed = StoredSegments(records), dict[str, set[str]]()
+        for name in names:
+            for record in stored.records_for(name):
+                needed.setdefault(record.name, set()).add(name)
 
         def fetch(record: WalRecord) -> None:
-            if needed := {name for name in names if files[name] is record}:
-                _unpack_segments(archive, record, needed, segments, mark.segment_bytes)
+            _unpack_pieces(archive, record, needed[record.name], directory / SEGMENTS)
 
         with process.thread_pool(_PARALLEL_DOWNLOADS, "download") as pool:
-            list(pool.map(fetch, reversed(records)))
+            list(pool.map(fetch, (record for record in reversed(records) if record.name in needed)))
 
     def fetch_base_backups() -> None:
         parents = [record for record in window.records if record.name == window.base.parent]
@@ -159,20 +253,26 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
         try:
             fetch_segments(window.records)
         except NoSuchPoint:  # the archiver has merged its batches in the meantime
-            fetch_segments(archive.read().streams.get(window.record.stream, []))
+            local = [record for record in window.records if record.directory]
+            fetch_segments([*(item for item in archive.read().records if item.chain == window.record.chain), *local])
         base_backups.result()
 
 
-def _unpack_segments(
-    archive: WalArchive, record: WalRecord, needed: set[str], directory: Path, segment_bytes: int
-) -> None:
+def _unpack_pieces(archive: WalArchive, record: WalRecord, needed: set[str], directory: Path) -> None:
+    if record.directory:
+        for name in needed:
+            with open_segment(record.directory, name) as source:
+                _copy_piece(source, record.pieces[name], directory / name)
+        return
     with archive.open(record) as reader:
-        for name, size in record.files.items():
-            content = bytearray()
-            while len(content) < size:
-                content += reader.read(size - len(content))
-            if name in needed:
-                with (directory / name.removesuffix(PARTIAL_SUFFIX)).open("wb") as file:
-                    file.write(content)
-                    file.truncate(segment_bytes)
+        for name, piece in record.pieces.items():
+            _copy_piece(reader, piece, directory / name if name in needed else Path(os.devnull))
         reader.read(1)  # verifies the checksum
+
+
+def _copy_piece(source: VaultReader, piece: SegmentPiece, path: Path) -> None:
+    remaining = piece.end - piece.start
+    with path.open("r+b") as file:
+        file.seek(piece.start)
+        while remaining and (block := source.read(min(remaining, _BLOCK))):
+            remaining -= file.write(block)

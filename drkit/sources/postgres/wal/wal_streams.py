@@ -24,17 +24,18 @@ from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.cluster.sql.connection import Dsn
-from drkit.cluster.sql.sql_session import SqlSession
+from drkit.cluster.sql.connection import Dsn, ServerAddress
 from drkit.common import state
 from drkit.common.config.model import Config
-from drkit.common.config.sections import CnpgDatabase, Database, DsnDatabase
+from drkit.common.config.sections import WAL, CnpgDatabase, Database, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
+from drkit.common.state_files import StateFile
 from drkit.common.values import Ref
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION
 from drkit.sources.postgres.wal.replication import WalPrimary
+from drkit.vault.points import archive_names
 
 _RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
@@ -44,15 +45,11 @@ _WATCH_SECONDS = 10.0
 
 @dataclass(frozen=True)
 class WalStream:
-    """One server and its entries under ``databases``. The first entry gives the name and the connection."""
+    """One server and its entries under ``databases``."""
 
     config: Config
+    name: str
     entries: tuple[Database, ...]
-
-    @property
-    def name(self) -> str:
-        first = self.entries[0]
-        return first.cnpg if isinstance(first, CnpgDatabase) else first.name
 
     @cached_property
     def _kube(self) -> KubeClient | None:
@@ -65,33 +62,65 @@ class WalStream:
         """Yield the current primary."""
         first, bin_dirs = self.entries[0], tuple(self.config.postgresql.bin_dirs)
         slot = "drkit_" + hashlib.sha256(f"{self.config.cluster.name}/{self.name}".encode()).hexdigest()[:12]
-        if isinstance(first, DsnDatabase):
-            yield WalPrimary(dsn=read_dsn(first, "databases"), label=self.name, slot=slot, bin_dirs=bin_dirs)
+        if isinstance(first, CnpgDatabase):
+            with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
+                yield primary
             return
-        with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
-            yield primary
+        address = read_dsn(first, "databases").server_address
 
-    def databases(self, session: SqlSession) -> dict[str, str]:
-        """Return the database name for each source name."""
-        sources = {}
-        for entry in self.entries:
-            if isinstance(entry, DsnDatabase):
-                sources[f"database/{entry.name}"] = read_dsn(entry, "databases").database
-            else:
-                names = entry.databases or [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
-                sources |= {f"database/{entry.cnpg}/{name}": name for name in names}
-        return sources
+        def sources() -> dict[str, str]:
+            current = self._connection_strings(address)
+            if source_of(first) not in current:
+                raise SourceFailed(f"{self.name}: its connection string has changed", transient=True)
+            return {source: dsn.database for source, dsn in current.items()}
+
+        # An application's database comes second: its owner can lock its catalogs, and a session blocks its removal.
+        own = list(self._connection_strings(address).values())
+        logins = [own[0].with_database("postgres"), *own, own[0].with_database("template1")]
+        yield WalPrimary(logins=logins, sources=sources, label=self.name, slot=slot, bin_dirs=bin_dirs)
+
+    def _connection_strings(self, address: ServerAddress) -> dict[str, Dsn]:
+        """Return those that still lead to this server, by source. A secret can change while ``drkit.yaml`` does not."""
+        current = {source_of(entry): _try_read_dsn(entry) for entry in self.entries}
+        return {source: dsn for source, dsn in current.items() if dsn and dsn.server_address == address}
+
+
+def source_of(entry: Database) -> str:
+    """Return the source of an entry, or the prefix of all sources of a CloudNativePG cluster."""
+    return f"database/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}"
+
+
+def _try_read_dsn(entry: Database) -> Dsn | None:
+    try:
+        return read_dsn(entry, "databases") if isinstance(entry, DsnDatabase) else None
+    except ConfigurationError:  # the entry gets a stream of its own, which reports that
+        return None
 
 
 def configured_streams(config: Config) -> list[WalStream]:
-    """Return one stream for each server with ``continuous: true``."""
-    servers: dict[object, list[Database]] = {}
+    """Return one stream for each server with ``continuous: true``.
+
+    A new stream is named after its first entry. This machine records the name, so that the server keeps its slot and
+    its chain when entries are added, removed, renamed or reordered, or when its address changes.
+    """
+    servers: dict[str, list[Database]] = {}
     for entry in config.wal_databases:
-        if isinstance(entry, CnpgDatabase):
-            servers[entry.cnpg] = [entry]
-        else:
-            servers.setdefault(read_dsn(entry, "databases").server_address, []).append(entry)
-    return [WalStream(config, tuple(entries)) for entries in servers.values()]
+        dsn = _try_read_dsn(entry)
+        address = repr(dsn.server_address) if dsn else source_of(entry)
+        servers.setdefault(hashlib.sha256(address.encode()).hexdigest()[:12], []).append(entry)
+    path = state.state_dir() / WAL / f"{archive_names.slug(config.cluster.name)}.streams.json"
+    file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
+    recorded, streams, names = file.read(), dict[str, WalStream](), dict[str, str]()
+    for address in sorted(servers, key=lambda address: address not in recorded):
+        keys = [address, *map(source_of, servers[address])]
+        own = keys[1].removeprefix("database/")
+        candidates = (*(recorded[key] for key in keys if key in recorded), own, f"{own}-{address}")
+        name = next(name for name in candidates if name not in streams)
+        streams[name] = WalStream(config, name, tuple(servers[address]))
+        names |= dict.fromkeys(keys, name)
+    if names and names != recorded:
+        file.write(names)
+    return list(streams.values())
 
 
 @contextmanager
@@ -111,7 +140,10 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
         with _tunnel(kube, instance) as port:
             yield WalPrimary(
                 # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
-                dsn=Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused"),
+                logins=[Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused")],
+                login_hint="check the Cluster's certificates and spec.postgresql.pg_hba",
+                sources=lambda: {f"database/{name}": ""},
+                restored_by=fields.text(manifest, "metadata", "annotations", RESTORE_ID_ANNOTATION),
                 label=name,
                 slot=slot,
                 bin_dirs=tuple(config.postgresql.bin_dirs),

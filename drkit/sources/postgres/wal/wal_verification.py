@@ -21,16 +21,17 @@ from itertools import pairwise
 
 from drkit.cluster.sql.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.common.clock import format_timestamp_ms
+from drkit.common.config.sections import source_matches
 from drkit.common.errors import NoSuchPoint
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.details import DumpDetails, Fingerprint
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
-from drkit.sources.postgres.wal import wal_archive
-from drkit.sources.postgres.wal.replication import WalMark
-from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_marks import WalMark
 from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.sources.postgres.wal.wal_windows import RecoveryWindow, WalRecord, recovery_windows, windows_for
 from drkit.steps.finding_log import FindingLog
 from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
@@ -67,15 +68,15 @@ class _KnownRows:
 
 def verify_archive(archive: WalArchive, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None:
     """Check signatures and continuity, read the last day's archives, and with ``deep`` recover to a time in it."""
-    listing, damage = archive.audit(now)
+    listing = archive.audit(now)
     with findings.collect("signatures and continuity of the WAL") as problems:
-        problems.extend(dict.fromkeys(damage.values()))
+        problems.extend(dict.fromkeys(listing.damage.values()))
     for stream, records in listing.streams.items():
         with findings.collect(f"the last day's WAL and base backups of {stream}"):
             for record in records:
-                if records[-1].created - record.created < _DAY:
+                if records[-1].created - record.created < _DAY and record.size:
                     _verify_checksum(archive, record)
-        windows = wal_archive.recovery_windows(records)
+        windows = recovery_windows(records)
         if deep and windows:
             seconds = archive.config.stall_seconds(max(record.size for record in records))
             findings.add_trial(
@@ -110,12 +111,12 @@ def choose_time(windows: Sequence[RecoveryWindow]) -> datetime:
 
 def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: datetime) -> list[str]:
     """Recover to a time, and return how the result differs from what the primary reported or contradicts itself."""
-    window = wal_archive.windows_for(windows, time)[0]
+    window = windows_for(windows, time)[0]
     label, indexes = f"{window.record.stream}, recovered to {format_timestamp_ms(time)}", 0
     with recover(archive, window, time) as recovered:
-        with closing(PsycopgSession(recovered.scratch.dsn("template1").connect())) as session:
+        with closing(PsycopgSession(recovered.scratch.dsn(recovered.login).connect())) as session:
             fingerprints.prepare_session(session)
-            commits, problems = _compare_commits(session, window.mark_before(time))
+            commits, problems = _compare_commits(session, window.marks_around(time)[0])
             databases = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
         for database in databases:
             with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
@@ -163,20 +164,29 @@ def _create_own_extension(session: SqlSession, name: str) -> bool:
 
 def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[_KnownRows]:
     since = max(window.end for window in windows) - _DAY
-    databases = {source: name for record in windows[0].records for source, name in record.databases.items()}
-    # Between two timelines, a dump may have seen commits that the failover discarded.
-    periods = [pair for window in windows for pair in pairwise(window.marks) if pair[0].timeline == pair[1].timeline]
+    servers = {source for window in windows for source in window.marks[-1].sources}
     dumps, verifier = [], signing.load_verifier(archive.config)
     for point in catalog.points:
-        if point.created < since or databases.keys().isdisjoint(source.name for source in point.complete_sources):
-            continue
-        for source in open_descriptor(point, archive.vaults, verifier).sources:
-            if source.name in databases and (details := DumpDetails.of(source)).snapshot and details.tables:
+        names = {item.name for item in point.complete_sources if any(source_matches(item.name, own) for own in servers)}
+        for source in (
+            open_descriptor(point, archive.vaults, verifier).sources if names and point.created >= since else ()
+        ):
+            if source.name in names and (details := DumpDetails.of(source)).snapshot and details.tables:
                 with suppress(ValueError, TypeError):  # the server has reported something that is not a time
                     time = datetime.fromisoformat(details.snapshot["time"])
-                    if any(before.time <= time <= after.time for before, after in periods):
-                        dumps.append(_KnownRows(time, databases[source.name], details))
+                    if database := _dumped_database(windows, source.name, time):
+                        dumps.append(_KnownRows(time, database, details))
     return dumps
+
+
+def _dumped_database(windows: Sequence[RecoveryWindow], source: str, time: datetime) -> str:
+    """Return a source's database at a time, unless the WAL has a gap there or the configuration was changing."""
+    for window in windows_for(windows, time)[:1]:
+        before, after = window.marks_around(time)
+        for name, database in before.sources.items() & after.sources.items() if time <= window.end else ():
+            if source_matches(source, name):
+                return database or source.removeprefix(f"{name}/")
+    return ""
 
 
 def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
@@ -186,11 +196,15 @@ def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence
         return []
     dump = random.SystemRandom().choice(dumps)
     with (
-        recover(archive, wal_archive.windows_for(windows, dump.time)[0], dump.time) as recovered,
+        recover(archive, windows_for(windows, dump.time)[0], dump.time) as recovered,
         closing(PsycopgSession(recovered.scratch.dsn(dump.database).connect())) as session,
     ):
         fingerprints.prepare_session(session)
-        count, differences = compare_with_dump(session, dump.details)
+        details = dump.details
+        if not recovered.has_own_locales:  # amounts of money are printed differently
+            tables = {name: table.replace(checksum=None) for name, table in details.tables.items()}
+            details = details.replace(fingerprint=Fingerprint(tables=tables), session={"lc_monetary": "C"})
+        count, differences = compare_with_dump(session, details)
     label = f"{stream}, recovered to {format_timestamp_ms(dump.time)}"
     total = len(dump.details.tables)
     archive.reporter.note(f"{label}: compared {count} of {total} tables of {dump.database} with a dump from that time")

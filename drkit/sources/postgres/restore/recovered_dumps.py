@@ -1,0 +1,128 @@
+"""The dumps and files of a server that was recovered from its WAL, as sources of a point on this machine."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import psycopg
+from psycopg import sql
+
+from drkit.cluster.sql.connection import libpq_environment
+from drkit.cluster.sql.sql_text import public_reason
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.common.watchdog import note_progress
+from drkit.sources.postgres import final_backup
+from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
+from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
+from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.scratch.server import ScratchServer
+from drkit.sources.postgres.wal.wal_recovery import RecoveredServer
+from drkit.steps.recovered_points import RECOVERED
+from drkit.vault.points import archive_names
+from drkit.vault.points.descriptor import OK, SourceEntry
+from drkit.vault.vault import ArchiveInput
+
+_BLOCK_BYTES = 1024 * 1024
+_LIST_UNLOGGED_TABLES = (
+    "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
+)
+
+
+def open_databases(server: RecoveredServer) -> list[str]:
+    """Revert a final backup's read-only switch, and return the databases that a backup would list."""
+    with server.scratch.dsn(server.login).connect() as session:
+        final_backup.reopen_all(session)
+        return [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+
+
+def dump_database(server: RecoveredServer, source: str, name: str, directory: Path, *, checksums: bool) -> SourceEntry:
+    """Dump one database. Its ``warnings`` name what a recovery cannot bring back."""
+    scratch = server.scratch
+    try:
+        with scratch.dsn(server.login).connect() as session:  # closing a database often precedes its removal
+            session.execute(sql.SQL("alter database {} allow_connections true").format(sql.Identifier(name)))
+        with scratch.dsn(name).connect() as session:
+            # They have not committed, and their locks would block the dump.
+            for (gid,) in session.execute("select gid from pg_prepared_xacts where database = current_database()"):
+                session.execute(sql.SQL("rollback prepared {}").format(gid))
+            unlogged = ", ".join(table for (table,) in session.execute(_LIST_UNLOGGED_TABLES))
+    except psycopg.Error as error:
+        raise SourceFailed(f"the recovered database failed: {public_reason(str(error))}") from None
+    with open_dump(_RecoveredDatabase(scratch.dsn(name), None, (), scratch=scratch), checksums=checksums) as dump:
+        entry, details = _save_source(dump, source, "database.dump", directory), dump.details()
+    if not server.has_own_locales:  # the substitutes print amounts of money as this locale does
+        details["session"]["lc_monetary"] = "C"
+    warnings = [f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}"] if unlogged else []
+    return entry.replace(details={**details, "warnings": warnings})
+
+
+def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceEntry:
+    """Dump the roles with their passwords."""
+    options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", f"--database={server.login}")
+    with _run_client(server.scratch, server.login, "pg_dumpall", options) as output:
+        return _save_source(output, source, "globals.sql", directory)
+
+
+def export_files(server: RecoveredServer, directory: Path) -> dict[str, str]:
+    """Save the files for a clone, and return ``GlobalsDetails.physical``."""
+    options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
+    with _run_client(server.scratch, server.login, "pg_basebackup", options) as output:
+        entry = _save_source(output, "physical", "base.tar", directory)
+    return {"file": entry.archive, "image": server.profile.image, "architecture": server.profile.architecture}
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RecoveredDatabase(NetworkDatabase):
+    """A database of a scratch server, dumped by a sandboxed client."""
+
+    scratch: ScratchServer
+
+    @contextmanager
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:  # noqa: ARG002 - the client matches
+        with _run_client(
+            self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]
+        ) as output:
+            yield output
+
+
+@contextmanager
+def _run_client(
+    scratch: ScratchServer, database: str, program: str, options: Sequence[str]
+) -> Iterator[LocalDumpProcess]:
+    with libpq_environment(scratch.dsn(database)) as (env, _):
+        child = process.spawn([*scratch.client(program), *options], env=env)
+    try:
+        yield LocalDumpProcess(child, f"the recovered database {database}", program)
+    finally:
+        process.stop(child)
+
+
+def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
+    path, digest, size = directory / archive_names.slug(source), hashlib.sha256(), 0
+    with path.open("xb") as file:
+        while block := os.read(stream.fileno(), _BLOCK_BYTES):
+            size += file.write(block)
+            digest.update(block)
+            note_progress(len(block))
+        file.flush()
+        os.fsync(file.fileno())
+    stream.finish()
+    kind = source.partition("/")[0]
+    return SourceEntry(
+        name=source,
+        kind=kind,
+        traits=DATABASE_TRAITS if kind == "database" else GLOBALS_TRAITS,
+        vault=RECOVERED,
+        status=OK,
+        archive=str(path),
+        file=file_name,
+        size=size,
+        sha256=digest.hexdigest(),
+    )

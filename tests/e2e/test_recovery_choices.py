@@ -1,0 +1,209 @@
+"""A recovery gives all that was archived or asks, works on any machine, and keeps databases and streams apart."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.backup.accept_loss import accept_losses
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
+from drkit.sources.postgres.wal import replication
+from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.steps.request import RestoreRequest
+from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["shop_files"]
+
+
+@pytest.fixture
+def blank(lab_directory: Path) -> Iterator[ServerHistory]:
+    with open_history(lab_directory) as history:
+        yield history
+
+
+@pytest.fixture
+def history(blank: ServerHistory, shop_files: Path) -> ServerHistory:
+    """Return a server with a dump of the row 0, and a running archiver."""
+    blank.start(blank.copy(shop_files))
+    blank.back_up()
+    blank.store_batch()
+    return blank
+
+
+def recovery(history: ServerHistory, **options: Any) -> closing[PointInTimeRecovery]:
+    return closing(PointInTimeRecovery(history.archive, history.site.read_catalog(), RestoreRequest(**options)))
+
+
+def refusal(history: ServerHistory, reason: str, at: datetime | None = None) -> DrkitError:
+    """Return the error of a restore, which its plan and, for the newest state, the status must predict."""
+    with pytest.raises(DrkitError, match=reason) as restore:
+        history.restored(at)
+    with recovery(history, at=at) as step, pytest.raises(type(restore.value), match=reason):
+        step.describe()
+    assert at or reason in history.wal.status(datetime.now(UTC))[0].problem
+    return restore.value
+
+
+def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(history: ServerHistory) -> None:
+    history.create("blog")
+    history.configure({"shop": "shop", "blog": "blog"})
+    history.store_batch()
+    before = history.write(1)
+    history.sql("drop database shop", "drop database postgres", database="blog")
+    history.write(2, "blog")
+    history.store_batch()
+    assert history.restored(before) == [0, 1]
+    assert history.restored(offered_times(refusal(history, "was dropped"))[0]) == [0, 1]
+    assert history.restored(accept_data_loss=True) == [0, 1]
+    assert history.restored(source="blog") == [2]
+
+
+def test_a_renamed_database_and_a_changed_configuration_keep_their_wal(history: ServerHistory) -> None:
+    before = history.write(1)
+    history.sql("alter database shop rename to store", database="postgres")
+    history.write(2, "store")
+    history.wait_for_receiver()
+    assert history.restored() == [0, 1, 2]
+    history.configure({"first": "postgres", "shop": "store"})
+    history.store_batch()
+    assert history.sql("select count(*) from pg_replication_slots", database="store") == 1
+    assert history.restored(before) == [0, 1]
+
+
+def test_each_time_is_recovered_on_the_timeline_that_was_current(history: ServerHistory) -> None:
+    lagging = history.copy(history.data)
+    before = history.write(1)
+    history.wait_for_receiver()
+    history.stop()
+    outage = datetime.now(UTC)
+    history.promote(lagging)
+    after = history.write(2)
+    history.store_batch()
+    history.kill_archiver(lose_disk=True)
+    assert (history.restored(before), history.restored(after)) == ([0, 1], [0, 2])
+    last, first = offered_times(refusal(history, "in a gap", outage))
+    assert before < last < outage < first < after
+    refusal(history, "its WAL ends before that", datetime.now(UTC))
+
+
+def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: ServerHistory) -> None:
+    history.write(1)
+    history.wait_for_receiver()
+    history.start(history.initdb())
+    history.create("shop")
+    history.write(7)
+    history.back_up()
+    history.prune()
+    assert history.restored(offered_times(refusal(history, "replaced by another one"))[0]) == [0, 1]
+    accept_losses(history.site, ["history/shop"], lambda _: None, history.archive.reporter)
+    history.kill_archiver(lose_disk=True)
+    assert history.restored() == [7]
+
+
+@pytest.mark.parametrize(("saw_failover", "rows"), [(True, [0, 1]), (False, [0])])
+def test_an_old_primary_that_comes_back_is_an_alarm(
+    history: ServerHistory, saw_failover: bool, rows: list[int]
+) -> None:
+    history.promote(old := history.data)
+    history.write(1)
+    if saw_failover:
+        history.store_batch()
+    history.start(old, OLD_PRIMARY)
+    history.back_up()
+    assert history.restored(offered_times(refusal(history, "an old primary on timeline 1"))[0]) == rows
+
+
+def test_a_server_that_was_rolled_back_and_has_overtaken_the_archive_is_an_alarm(history: ServerHistory) -> None:
+    snapshot = history.copy(history.data)
+    history.write(1)
+    history.wait_for_receiver()
+    history.start(snapshot)
+    history.sql(*["select txid_current()"] * 50)
+    history.write(2, padding=3_000_000)
+    history.back_up()
+    assert history.restored(offered_times(refusal(history, "went back"))[0]) == [0, 1]
+    assert history.restored(accept_data_loss=True) == [0, 2]
+
+
+def test_new_tablespaces_prepared_transactions_and_closed_databases_are_recovered(history: ServerHistory) -> None:
+    history.run("mkdir", space := history.new_path())
+    history.sql(f"create tablespace fast location '{space}'", "alter table items set tablespace fast")
+    history.write(1)
+    history.sql(*(f"begin; prepare transaction '{number}'" for number in range(250)))
+    history.sql("begin; truncate items; prepare transaction 'locking'")
+    history.sql("alter database shop allow_connections false", database="postgres")
+    history.wait_for_receiver()
+    assert history.restored() == [0, 1]
+
+
+def test_large_segments_missing_locales_and_the_other_cpu(
+    blank: ServerHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blank.run("mkdir", locales := blank.new_path())
+    blank.run("cp", "-rL", "/usr/lib/locale/C.utf8", locales / "xx_XX.utf8")
+    blank.env = {**blank.env, "LOCPATH": str(locales)}
+    blank.start(blank.initdb("--locale=xx_XX.utf8", "--wal-segsize=64"))
+    blank.create("shop")
+    blank.back_up()
+    blank.write(1)
+    blank.store_batch()
+    other = "x86_64" if platform.machine() == "aarch64" else "aarch64"
+    monkeypatch.setattr(platform, "machine", lambda: other)
+    with recovery(blank) as step:
+        details = step.recover()[0].sources[0].details
+    assert details["fingerprint"]["tables"]["public.items"]["rows"] == 1
+    assert (details["properties"]["collate"], details["session"]["lc_monetary"]) == ("xx_XX.utf8", "C")
+    monkeypatch.setattr(platform, "machine", lambda: "s390x")
+    assert "--point" in refusal(blank, "cannot be recovered on s390x").hint
+
+
+def test_a_database_that_cannot_be_dumped_costs_only_itself(history: ServerHistory) -> None:
+    history.create("blog")
+    history.configure({"shop": "shop", "blog": "blog"})
+    history.write(1, "blog")
+    history.sql("update pg_class set relowner = 4000000 where relname = 'items'")
+    history.store_batch()
+    with recovery(history) as step, pytest.raises(SourceFailed, match="cannot recover database/shop"):
+        step.recover()
+    with recovery(history, accept_data_loss=True) as step:
+        assert [entry.name for entry in step.recover()[0].sources if entry.ok] == ["database/blog", "globals/shop"]
+
+
+def test_a_missing_secret_costs_only_its_own_stream(history: ServerHistory) -> None:
+    history.configure({"lost": "postgres", "shop": "shop"})
+    (history.directory / "lost.dsn").unlink()
+    assert {name: bool(result.error) for name, result in history.wal.back_up().items()} == {"lost": True, "shop": False}
+
+
+def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
+    history: ServerHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history.kill_archiver()
+    monkeypatch.setattr(replication, "_SESSION_SECONDS", 0.2)
+    with configured_streams(history.site.config)[0].connect() as primary:
+        for _ in range(2):
+            with pytest.raises(SourceFailed) as failure, primary.session() as session:
+                session.execute("select pg_sleep(600)")
+            assert "check that the server runs" in failure.value.hint
+            history.stop()
+
+
+def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> None:
+    history.write(1, padding=500_000)
+    archiver, count = history.store_batch(), len(history.archive.read().records)
+    for _ in range(6):
+        archiver.store_batch(even_if_idle=False)
+    assert [record.size < 20_000 for record in history.archive.read().records[count:]] == [True, True]
+    history.write(2)
+    archiver.store_batch(even_if_idle=False)
+    history.kill_archiver(lose_disk=True)
+    assert history.restored() == [0, 1, 2]
