@@ -34,7 +34,7 @@ from bench.testbed import SETTINGS, Testbed, borg, start_testbed
 from drkit import __version__
 from drkit.common.errors import DrkitError
 
-PARTS = ("help", "backup", "restore", "rpo", "points", "manifests", "apply", "cluster", "rebuild", "probes")
+PARTS = ("help", "backup", "restore", "rpo", "idle", "points", "manifests", "apply", "cluster", "rebuild", "probes")
 LAB_PARTS = ("cluster", "rebuild")
 """These start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
@@ -116,6 +116,7 @@ def _run_benchmarks(
         "backup": lambda: database_backup.measure(testbed, results, scale.rounds, baseline),
         "restore": restore,
         "rpo": lambda: point_in_time.measure_rpo(testbed, results, scale.kills, quick=scale.quick),
+        "idle": lambda: point_in_time.measure_idle(testbed, results, quick=scale.quick),
         "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
         "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),

@@ -1,4 +1,4 @@
-"""Benchmarks of continuous archiving: the time of a physical recovery, and the writes that a crash loses."""
+"""Benchmarks of continuous archiving: the time of a recovery, the writes that a crash loses, and an idle day."""
 
 from __future__ import annotations
 
@@ -11,31 +11,36 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 from bench.backup_tools import run
-from bench.figures import SECONDS, TIMES, Figure, Results
+from bench.figures import MEGABYTES, SECONDS, TIMES, Figure, Results
 from bench.testbed import PASSPHRASE, SETTINGS, SPARE, Testbed, create_accounts, dump_to_file
 from drkit.common import process
 from drkit.common.config.loader import load_config
+from drkit.common.config.sections import WAL
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
+from drkit.sources.postgres.wal import wal_archiver
 from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS
+from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS, IDLE_BATCHES, WalArchiver, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_spool import WalSpool
+from drkit.sources.postgres.wal.wal_spool import MERGE_BATCHES, WalSpool
+from drkit.sources.postgres.wal.wal_streams import configured_streams
 from drkit.sources.postgres.wal.wal_windows import (
+    WalRecord,
     recovery_windows,
 )
 from drkit.vault.borg import open_vaults
 from drkit_lab import postgres
 
 _NAME = "shop"
-_PHYSICAL, _RPO = "physical restore", "rpo"
+_PHYSICAL, _RPO, _IDLE = "physical restore", "rpo", "idle day"
 _PARALLEL_KILLS = 10
 _CONNECT_SECONDS = 180
 _LAST_WRITE = "select coalesce(max(tid), 0), count(*) from public.history"
@@ -160,13 +165,46 @@ def _write_until_killed(source: Testbed, seconds: float) -> list[float]:
     return times
 
 
+def measure_idle(testbed: Testbed, results: Results, *, quick: bool) -> None:
+    """Run the batches from one merge to the next without pauses, and scale the growth of the vaults to a day.
+
+    Nothing is compacted, as with an append-only key. The segment is partly filled, and the vault has as many archives
+    as after an idle week, because Borg stores their list with each batch.
+    """
+    batches, per_day = IDLE_BATCHES * (2 if quick else MERGE_BATCHES + 1), 24 * 3600 / BATCH_SECONDS
+    with _archived_server(testbed, 1000) as (source, archive):
+        (stream,) = configured_streams(archive.config)
+
+        def stored_bytes() -> int:
+            vaults = testbed.box.storage.glob(f"{source.directory.name}*")
+            return sum(path.stat().st_size for vault in vaults for path in vault.glob("data/*/*"))
+
+        for _ in range(0 if quick else round(archive.days * (per_day / batches + 1))):
+            archive.store(WalRecord(name=archive.new_name(WAL), stream="other", chain="", created=datetime.now(UTC)))
+        before = stored_bytes()
+        with patch.object(wal_archiver, "BASE_INTERVAL", timedelta()):
+            back_up_stream(archive, stream)
+        base_backup = stored_bytes() - before
+        with source.postgres.dsn(_NAME).connect() as session:
+            session.execute("create table filler as select md5(n::text) from generate_series(1, 20000) as n")
+        with closing(WalArchiver(archive, stream)) as archiver:
+            archiver.store_batch()
+            before = stored_bytes()
+            for _ in range(batches):
+                archiver.store_batch(even_if_idle=False)
+        wal = (stored_bytes() - before) * per_day / batches
+        results.raw.append({"case": _IDLE, "wal": round(wal), "base_backup": base_backup})
+
+
 def figures(results: Results) -> Sequence[Figure]:
-    """Return the time ratios and the lost seconds."""
+    """Return the cost of an idle day, the time ratios and the lost seconds."""
     restores = [entry for entry in results.raw if entry["case"] == _PHYSICAL]
     kills = [entry for entry in results.raw if entry["case"] == _RPO]
     recovery, target = ([entry[key] / entry["pg_restore"] for entry in restores] for key in ("recovery", "into_target"))
     vault, host = ([entry[key] for entry in kills] for key in ("vault", "host"))
+    idle = [(entry["wal"] + entry["base_backup"]) / 1e6 for entry in results.raw if entry["case"] == _IDLE]
     candidates = [
+        Figure("idle: a day of WAL and a base backup, written to the vaults", MEGABYTES, idle, 50),
         Figure("restore: physical, to an open scratch server / pg_restore --jobs 2", TIMES, recovery, 0.5),
         Figure("restore: physical, then loaded through a dsn / pg_restore --jobs 2", TIMES, target),
         Figure("rpo: lost with drkit's host", SECONDS, vault),

@@ -140,8 +140,8 @@ def archive(
     For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
     """
     from drkit.common.errors import ConfigurationError, SourceFailed
-    from drkit.sources.kinds import continuous_archives, read_continuous_status
-    from drkit.steps.continuous_archive import archive_forever
+    from drkit.service.schedule.archiver_process import run_wal_archiver
+    from drkit.sources.kinds import read_continuous_status
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
@@ -149,7 +149,7 @@ def archive(
         raise ConfigurationError(f"{site.file}: no database is archived", "add continuous: true under databases")
     if not check:
         with reporter() as progress:
-            archive_forever(continuous_archives(site, progress))
+            run_wal_archiver(site, progress)
     statuses = read_continuous_status(site, reporter())
     if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
         raise SourceFailed("\n".join(problems), next(status.hint for status in statuses if status.problem))

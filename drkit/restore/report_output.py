@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from drkit.common import state
+from drkit.common.clock import format_timestamp
 from drkit.common.pages import compile_templates, render_page
 from drkit.common.redaction import mask, mask_document
 from drkit.common.text_format import (
@@ -21,6 +22,8 @@ from drkit.common.text_format import (
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
 from drkit.restore.restore_report import RestoreReport
+from drkit.steps.recovered_points import RECOVERED
+from drkit.vault.points.archive_names import point_time
 
 _TEMPLATE = "restore_report.html"
 _TENTHS_BELOW_SECONDS = 10.0
@@ -111,10 +114,20 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
 def _format_result(report: RestoreReport) -> str:
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {format_duration(report.rto_seconds)}"
+    summary = "; ".join((f"restored to {report.target} in {report.rto_seconds:.1f} s", *_format_origins(report)))
     if report.partial:
-        count = len(report.partial)
-        return f"partially restored to {report.target} in {report.rto_seconds:.1f} s; items not restored: {count}"
-    return f"restored to {report.target} in {report.rto_seconds:.1f} s; {_format_comparison(report)}"
+        return f"partially {summary}; items not restored: {len(report.partial)}"
+    return f"{summary}; {_format_comparison(report)}"
+
+
+def _format_origins(report: RestoreReport) -> Iterator[str]:
+    """Yield the time of the data from each vault."""
+    times: dict[str, set[str]] = {}
+    for source in report.sources:
+        if (time := point_time(source.point)) and (vault := report.copies.get(source.source)):
+            times.setdefault("the WAL" if vault == RECOVERED else f"vault {vault}", set()).add(format_timestamp(time))
+    for origin, texts in times.items():
+        yield f"state of {' to '.join(sorted({min(texts), max(texts)}))} from {origin}"
 
 
 def _format_comparison(report: RestoreReport) -> str:

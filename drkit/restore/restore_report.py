@@ -75,6 +75,8 @@ class RestoreReport(Value):
     mode: RestoreMode
     request: RestoreRequest
     sources: tuple[PlannedSource, ...]
+    copies: dict[str, str] = {}
+    """The vault from which each source was read."""
     partial: tuple[UnrestoredItem, ...]
     differing_objects: int
     unverified: tuple[str, ...]
@@ -141,6 +143,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         mode=plan.mode,
         request=plan.request,
         sources=plan.sources,
+        copies=history.copies,
         partial=tuple(item for items in unrestored.values() for item in items),
         differing_objects=sum(result.differing_objects for result in results.values()),
         unverified=(*plan.skipped, *unverified),

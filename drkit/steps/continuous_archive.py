@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple, NoReturn, Protocol
 
@@ -74,8 +75,8 @@ class ContinuousArchive(Protocol):
     def changed_histories(self) -> Sequence[ChangedHistory]: ...
 
 
-def archive_forever(archives: Sequence[ContinuousArchive]) -> NoReturn:
-    """Run the loops of all archives until a signal arrives or one of them fails."""
+def archive_until(archives: Sequence[ContinuousArchive], condition: Callable[[], bool]) -> None:
+    """Run the loops of all archives until a condition holds, or raise the error of one. The caller ends the process."""
     failures: queue.Queue[BaseException] = queue.Queue()
 
     def run(loop: Callable[[], NoReturn]) -> None:
@@ -87,4 +88,6 @@ def archive_forever(archives: Sequence[ContinuousArchive]) -> NoReturn:
     for archive in archives:
         for loop in archive.loops():
             threading.Thread(target=run, args=(loop,), daemon=True).start()
-    raise failures.get()
+    while not condition():
+        with suppress(queue.Empty):
+            raise failures.get(timeout=1.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,6 +15,7 @@ import psycopg
 import pytest
 
 from drkit.backup.escrow.collect_keys import collect_key_material
+from drkit.common.clock import format_timestamp
 from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
@@ -52,7 +54,8 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         until(lambda: spool.last_attempt.read() != before, 120, 0.2)
         good = shop.write("good")
         shop.write("bad")
-        site.run("restore", "--to", "spare", "--at", good.isoformat())
+        result = " ".join(site.run("restore", "--to", "spare", "--at", good.isoformat()).out.split())
+        assert result.endswith(f"; state of {format_timestamp(good)} from the WAL; row counts match the backup")
         assert shop.restored() == ["good"]
         site.run(
             "restore-table", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat()
@@ -120,6 +123,34 @@ def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop)
     assert "--accept-data-loss" in shop.site.run("restore", "--to", "spare", "--resume", expect=15).err
     assert "data may be missing" in shop.site.run("restore", "--to", "spare", "--resume", "--accept-data-loss").err
     assert shop.restored() == ["in the dump"]
+
+
+def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: Shop) -> None:
+    site, resume = shop.site, ("restore", "--to", "spare", "--resume", "--accept-data-loss")
+    site.run("backup")
+    restore = site.start("restore", "--to", "spare")
+    until(lambda: any('"step":"recover-wal"' in file.read_text() for file in site.path.rglob("*.jsonl")), 120, 0.02)
+    restore.kill()
+    finish(restore)
+    shutil.rmtree(site.path / "vault-wal")
+    assert "no archived WAL" in site.run(*resume, expect=15).err
+    assert re.search(r"state of \S+Z from vault databases; row", " ".join(site.run(*resume).out.split()))
+
+
+def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_forget_the_wal(shop: Shop) -> None:
+    site, text = shop.site, shop.site.config.read_text()
+    site.run("backup")
+    attempt = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop").last_attempt
+    before, archiver = attempt.read(), site.start("schedule", "archive")
+    try:
+        until(lambda: attempt.read() != before, 120, 0.2)
+        site.config.write_text(re.sub(r"shop(?=.*from-0)", "store", text))
+        until(lambda: (mark := attempt.read().mark) and "database/store" in mark.sources, 120, 0.2)
+    finally:
+        archiver.kill()
+        finish(archiver)
+    site.config.write_text(text.replace(", continuous: true", ""))
+    assert "add continuous: true" in site.run("restore", "--to", "spare", expect=16).err
 
 
 def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:

@@ -263,4 +263,4 @@ def test_a_restore_has_the_rows_of_its_time_or_refuses(
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 2)
     # Shrinking would take hours, and a history is short enough to read.
     options = settings(max_examples=histories, stateful_step_count=10, phases=[Phase.generate], database=None)
-    run_state_machine_as_test(lambda: RecoveryModel(lab_directory, shop_files), settings=options)  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(lambda: RecoveryModel(lab_directory, shop_files), settings=options)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The WAL archiver as a supervised child process of the scheduler."""
+"""The process of the WAL archiver, and its supervision by the scheduler."""
 
 from __future__ import annotations
 
@@ -9,11 +9,44 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NoReturn
 
 from drkit.common import process, shutdown
-from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, Log, LogLevel
+from drkit.common.errors import DrkitError
+from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, Log, LogLevel, Reporter
+from drkit.sources.kinds import continuous_archives
+from drkit.steps.continuous_archive import archive_until
+from drkit.vault.site import Site, open_site
 
 _ARCHIVER_RESTART_SECONDS = 5.0
+
+
+def run_wal_archiver(site: Site, reporter: Reporter) -> NoReturn:
+    """Archive until a signal arrives. Start again when ``drkit.yaml`` or the kubeconfig changes, as after a restore."""
+    files = [path for path in (site.file, site.config.cluster.kubeconfig) if isinstance(path, Path)]
+
+    def read_files() -> list[bytes]:
+        return [path.read_bytes() for path in files if path.is_file()]
+
+    seen = read_files()
+
+    def has_changed() -> bool:
+        nonlocal seen
+        try:
+            before, seen = seen, read_files()
+            return before != seen and bool(open_site(site.file))
+        except (DrkitError, OSError) as error:
+            reporter.warn(f"WAL archiving continues with the old configuration: {error}")
+            return False
+
+    archive_until(continuous_archives(site, reporter), has_changed)
+    reporter.note("the configuration has changed: restarting the WAL archiver")
+    process.stop_all()
+    os.execv(sys.executable, _archiver_argv(site.file))  # noqa: S606 - drkit itself
+
+
+def _archiver_argv(config_file: Path) -> list[str]:
+    return [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
 
 
 @contextmanager
@@ -23,7 +56,7 @@ def supervise_wal_archiver(config_file: Path, log: Log) -> Iterator[None]:
     The archiver is a separate process, so that it can be stopped at any moment.
     """
     stopping = threading.Event()
-    argv = [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
+    argv = _archiver_argv(config_file)
     env = {**os.environ, LOG_FORMAT_VARIABLE: "json" if isinstance(log, JsonLog) else "text"}
 
     def supervise() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -65,6 +65,7 @@ class CnpgDatabaseSource:
     read_from: Role
     _: KW_ONLY
     content_checksums: bool
+    continuous: bool = False
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "database.dump"
@@ -90,7 +91,7 @@ class CnpgDatabaseSource:
             daemon=True,
         ).start()
         try:
-            yield _InstanceStream(stream, self.kube, instance, self.cancelled)
+            yield _InstanceStream(stream, self.kube, instance, self.cancelled, continuous=self.continuous)
         finally:
             finished.set()
             context.__exit__(None, None, None)
@@ -141,6 +142,8 @@ class _InstanceStream:
     kube: KubeClient
     instance: PostgresInstance
     cancelled: threading.Event
+    _: KW_ONLY
+    continuous: bool
 
     def fileno(self) -> int:
         return self.dump.fileno()
@@ -157,7 +160,8 @@ class _InstanceStream:
             raise _instance_lost(self.instance)
 
     def details(self) -> dict[str, Any]:
-        return {**self.dump.details(), "instance": {"pod": self.instance.pod, "role": self.instance.role}}
+        instance = {"pod": self.instance.pod, "role": self.instance.role}
+        return {**self.dump.details(), "instance": instance, "continuous": self.continuous}
 
 
 def _watch_instance(
@@ -320,9 +324,10 @@ def _cluster_sources(
     for database in names:
         name = f"database/{cluster}/{database}"
         if connectable.get(database):
-            dumps.append(
-                CnpgDatabaseSource(name, kube, cluster, database, read_from, content_checksums=checksums, vaults=vaults)
+            source = CnpgDatabaseSource(
+                name, kube, cluster, database, read_from, content_checksums=checksums, vaults=vaults
             )
+            dumps.append(replace(source, continuous=bool(entry and entry.continuous)))
         else:
             dumps.append(FailedSource(name, cluster, _unavailable_error(cluster, database, connectable), vaults=vaults))
     return [*dumps, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]

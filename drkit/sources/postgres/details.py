@@ -106,6 +106,8 @@ class DumpDetails(Details):
     clock_offset_seconds: int = 0
     server_identity: str = ""
     dump_format: str = ""
+    continuous: bool = False
+    """Whether the WAL was archived too. A restore may have another ``drkit.yaml``, which does not mention it."""
     instance: dict[str, str] = {}
     """The ``pod`` and ``role`` that were dumped. Only a database of CloudNativePG has them."""
 

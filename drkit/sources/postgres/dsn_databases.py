@@ -44,6 +44,8 @@ def _classify_errors(server_reached: Event) -> Iterator[None]:
 class _NetworkStream:
     stream: SourceStream
     server_reached: Event
+    _: KW_ONLY
+    continuous: bool
 
     def fileno(self) -> int:
         return self.stream.fileno()
@@ -53,7 +55,7 @@ class _NetworkStream:
             self.stream.finish()
 
     def details(self) -> dict[str, Any]:
-        return self.stream.details()
+        return {**self.stream.details(), "continuous": self.continuous}
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,7 @@ class DatabaseSource:
     content_checksums: bool
     staging: Path | None
     bin_dirs: tuple[Path, ...]
+    continuous: bool = False
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
     server_reached: Event = field(default_factory=Event, repr=False, compare=False)
@@ -82,7 +85,7 @@ class DatabaseSource:
         with ExitStack() as stack:
             with _classify_errors(self.server_reached):
                 stream = stack.enter_context(open_dump(access, checksums=self.content_checksums))
-            yield _NetworkStream(stream, self.server_reached)
+            yield _NetworkStream(stream, self.server_reached, continuous=self.continuous)
 
 
 @contextmanager
@@ -144,6 +147,7 @@ def dsn_sources(config: Config) -> list[Source]:
             f"database/{entry.name}",
             dsn,
             content_checksums=config.fingerprints == "content",
+            continuous=entry.continuous,
             staging=config.staging,
             bin_dirs=tuple(config.postgresql.bin_dirs),
             vaults=tuple(entry.vaults),

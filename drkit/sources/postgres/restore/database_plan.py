@@ -32,7 +32,7 @@ from drkit.sources.postgres.restore.database_steps import (
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import RestoreMode, TableRequest
+from drkit.steps.request import LATEST, RestoreMode, TableRequest
 from drkit.steps.restorer import RestoredTable, Restorer, TableRestorer
 from drkit.steps.step import RestoreContext
 from drkit.vault.points import selection
@@ -48,6 +48,7 @@ class DatabaseRestorer(TableRestorer):
 
     def plan(self, draft: PlanDraft) -> None:
         databases = draft.selected_of_kind("database")
+        _require_configured_wal(draft, databases)
         if draft.mode is not RestoreMode.DATABASES:
             _plan_cnpg_clusters(draft)
             databases = [source for source in databases if _cnpg_cluster(source) is None]
@@ -80,6 +81,17 @@ class RolesRestorer(Restorer):
             raise UsageError(
                 "--only: roles cannot be restored into a cluster on their own", "also select its databases"
             )
+
+
+def _require_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) -> None:
+    """Refuse to ignore archived WAL because no entry has ``continuous: true``, and so no vault for it is known."""
+    if draft.config.wal_databases or draft.request.point != LATEST or draft.request.accept_data_loss:
+        return
+    if names := ", ".join(source.name for source in databases if DumpDetails.of(source).continuous):
+        raise PreflightFailed(
+            f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
+            "add continuous: true to its entry under databases; or restore the dump: --accept-data-loss",
+        )
 
 
 def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]) -> None:

@@ -122,7 +122,7 @@ def _entry_status(
             periods=tuple(recoverable_periods(history.windows)),
             lag_seconds=lag,
             problem="; ".join(filter(None, dict.fromkeys([*(error.message for error in refusals), *problems]))),
-            hint="drkit runbook history-changed" if history.changes else hint,
+            hint="drkit runbook earlier-time" if history.changes else hint,
         )
 
 

@@ -19,7 +19,7 @@ from drkit.common.values import ExactTimestamp, Value
 MAX_DATABASES = 200
 UNLISTED = ""
 """The key in ``WalMark.databases`` that stands for databases whose names are not known."""
-_THINNED_SECONDS = 300
+_SIMILAR_SECONDS = 300
 
 _Text = Annotated[str, Field(max_length=512)]
 _Number = Annotated[int, Field(ge=0, lt=2**64)]
@@ -108,7 +108,7 @@ def thin_marks(marks: Iterable[WalMark]) -> list[WalMark]:
     """Keep the first and last of similar marks. A recovery finds the times between them in the WAL."""
 
     def content(mark: WalMark) -> object:
-        period = mark.time.timestamp() // _THINNED_SECONDS
+        period = mark.time.timestamp() // _SIMILAR_SECONDS
         return mark.timeline, mark.segment, mark.databases, mark.sources, mark.server, period
 
     groups = (list(group) for _, group in groupby(sort_marks(marks), content))
