@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,12 @@ from typing import Any
 import pytest
 
 from drkit.backup.accept_loss import accept_losses
+from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
-from drkit.sources.postgres.wal import replication
+from drkit.sources.postgres.wal import replication, wal_streams
+from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
+from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_streams import configured_streams
 from drkit.steps.request import RestoreRequest
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
@@ -176,6 +180,43 @@ def test_a_database_that_cannot_be_dumped_costs_only_itself(history: ServerHisto
         step.recover()
     with recovery(history, accept_data_loss=True) as step:
         assert [entry.name for entry in step.recover()[0].sources if entry.ok] == ["database/blog", "globals/shop"]
+
+
+def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server takes the place of a CloudNativePG pod."""
+    with configured_streams(history.site.config)[0].connect() as primary:
+        cluster = replace(primary, sources=lambda: {"database/space/main": ""})
+    monkeypatch.setattr(wal_streams, "cnpg_primary", lambda *_: nullcontext(cluster))
+    history.kill_archiver()
+    entries = [CnpgDatabase(cnpg="space/main", continuous=True)]
+    history.archive = replace(history.archive, config=history.site.config.model_copy(update={"databases": entries}))
+    ContinuousWal(history.archive).back_up()
+    before = history.write(1)
+    history.create("blog")
+    history.sql("drop database shop", database="blog")
+    ContinuousWal(history.archive).back_up()
+    for at, names in ((before, ["postgres", "shop"]), (None, ["blog", "postgres"])):
+        with recovery(history, at=at) as step:
+            ((*databases, roles),) = (point.sources for point in step.recover(physical=True))
+        assert [entry.name for entry in databases if entry.ok] == [f"database/space/main/{name}" for name in names]
+        assert (roles.name, Path(roles.details["physical"]["file"]).exists()) == ("globals/space/main", True)
+    with recovery(history, only=("database/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):
+        step.describe()
+
+
+def test_a_name_in_another_encoding_and_an_unknown_time_zone_stop_nothing(history: ServerHistory) -> None:
+    history.sql("create database latin template template0 encoding 'LATIN1'")
+    history.sql('create database "café"', database="latin")
+    history.write(1)
+    history.store_batch()
+    assert history.restored() == [0, 1]
+    (window,) = history.archive.read().windows
+    marks = [
+        mark.replace(server=mark.server.replace(settings={"TimeZone": "Mars/Olympus"}, has_timescaledb=True))
+        for mark in window.marks
+    ]
+    with recover(history.archive, replace(window, marks=marks), None) as server:
+        assert "shop" in server.databases
 
 
 def test_a_missing_secret_costs_only_its_own_stream(history: ServerHistory) -> None:

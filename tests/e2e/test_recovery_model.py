@@ -62,12 +62,14 @@ class RecoveryModel(RuleBasedStateMachine):
         self.moments: list[Moment] = []
         self.unarchived: list[Moment] = []
         self.is_streaming, self.has_base, self.is_disturbed = False, True, False
+        self.had_two_primaries = False
 
     @initialize(seed=st.integers(), streaming=st.booleans())
     def start(self, seed: int, streaming: bool) -> None:
         self.random = Random(seed)  # noqa: S311 - it chooses the times to restore
         self.history.start(self.history.copy(self.files))
         self.back_up()
+        self.note_moment()
         if streaming:
             self.store_batch()
         self.write(0, 0)
@@ -166,7 +168,7 @@ class RecoveryModel(RuleBasedStateMachine):
     def bring_back_old_primary(self) -> None:
         assert self.old_primary
         self.history.start(self.old_primary, OLD_PRIMARY)
-        self.old_primary = None
+        self.old_primary, self.had_two_primaries = None, True
         self.note_new_server(disturbs=True)
 
     @rule()
@@ -217,6 +219,15 @@ class RecoveryModel(RuleBasedStateMachine):
         self.history.configure({source: _SOURCES[source] for source in sources})
         self.store_batch()
 
+    @precondition(lambda self: self.is_disturbed and not self.had_two_primaries)
+    @rule()
+    def accept_history(self) -> None:
+        self.store_batch()
+        for change in self.history.wal.changed_histories():
+            change.accept()
+        self.is_disturbed = self.has_base = False
+        self.back_up()
+
     def check_restore(self, moment: Moment, at: datetime | None) -> None:
         source = self.random.choice(sorted(moment.promised) or self.sources)
         try:
@@ -229,14 +240,14 @@ class RecoveryModel(RuleBasedStateMachine):
                 self.check_offer(source, time)
         else:
             event("a restore gave the right rows")
-            assert tuple(rows) in moment.right_rows(source), (source, at, self.moments)
+            assert tuple(rows) in moment.right_rows(source), (source, at, rows, moment)
 
     def check_offer(self, source: str, time: datetime) -> None:
         """Accept the state before or after the step in which the time lies."""
         count = sum(moment.time <= time for moment in self.moments)
         right = [rows for moment in self.moments[max(0, count - 1) : count + 1] for rows in moment.right_rows(source)]
         with suppress(*() if right else (NoSuchPoint,)):
-            assert tuple(self.history.restored(time, source)) in (right if count else [(0,)]), (time, self.moments)
+            assert tuple(self.history.restored(time, source)) in right, (source, time)
 
     def teardown(self) -> None:
         with self.stack:

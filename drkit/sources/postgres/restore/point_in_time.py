@@ -261,7 +261,7 @@ class PointInTimeRecovery:
             try:
                 with recover(self._archive, window, subjects[0].time) as server:
                     point = self._create_point(server, window.record.stream, subjects, physical=physical)
-            except (DrkitError, OSError) as error:
+            except Exception as error:  # noqa: BLE001 - one server must not cost the others their recovery
                 errors.append(_as_failure(error))
             else:
                 self.warnings += [f"{window.record.stream}: an older base backup was used: {error}" for error in errors]
@@ -281,7 +281,7 @@ class PointInTimeRecovery:
     ) -> Descriptor:
         point, time = archive_names.new_point_id(server.time), format_timestamp(server.time)
         directory = self._stack.enter_context(create_point_directory(point))
-        listed = recovered_dumps.open_databases(server)
+        recovered_dumps.reopen_databases(server)
         roles, files = recovered_dumps.dump_roles(server, f"globals/{stream}", directory), {}
         if physical and subjects[0].takes_all and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
@@ -291,7 +291,7 @@ class PointInTimeRecovery:
         for subject in subjects:
             prefix, names = f"{subject.history.source}/", list(subject.required)
             if subject.takes_all:
-                names += [prefix + name for name in listed]
+                names += [prefix + name for name in recovered_dumps.open_databases(server)]
                 names += [
                     name for name, dump in self._dumps.items() if name.startswith(prefix) and dump.time > server.time
                 ]

@@ -35,10 +35,15 @@ _LIST_UNLOGGED_TABLES = (
 )
 
 
-def open_databases(server: RecoveredServer) -> list[str]:
-    """Revert a final backup's read-only switch, and return the databases that a backup would list."""
+def reopen_databases(server: RecoveredServer) -> None:
+    """Revert the read-only switch of a final backup."""
     with server.scratch.dsn(server.login).connect() as session:
         final_backup.reopen_all(session)
+
+
+def open_databases(server: RecoveredServer) -> list[str]:
+    """Return the databases that a backup of the entire server would dump."""
+    with server.scratch.dsn(server.login).connect() as session:
         return [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
 
 

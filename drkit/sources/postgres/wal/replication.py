@@ -58,7 +58,8 @@ _DROP_SLOT = "select pg_drop_replication_slot(slot_name) from pg_replication_slo
 _DROP_ATTEMPTS = 50
 _SESSION_SETTINGS = """set statement_timeout = 0; set lock_timeout = 0; set datestyle = 'ISO'; set timezone = 'UTC';
 set synchronous_commit = local; set default_transaction_isolation = 'read committed'"""
-LIST_OIDS = "select datname, oid::int8 from pg_database where datconnlimit <> -2 and datname <> 'template0' order by 2"
+_LIST_OIDS = r"""select replace(datname::text, E'\\', E'\\\\')::bytea, oid::int8 from pg_database
+ where datconnlimit <> -2 and datname <> 'template0' order by 2"""
 """The limit -2 marks a database that is being dropped."""
 _LOCALES = "select distinct unnest(array[datcollate, datctype])::text from pg_database order by 1"
 _MAX_LOCALES = 50
@@ -218,7 +219,7 @@ class WalPrimary:
         ((xid,),) = session.execute(_COMMIT)
         (commits,) = session.execute(_RECENT_COMMITS)
         floor, now = read_position(), self._read_clock(session)
-        databases = session.execute(LIST_OIDS).fetchall()
+        databases = list(read_oids(session).items())
         session.execute(_COMMIT)
         lsn, (system, timeline, history) = read_position(), self.identify(session)
         # Makes the server flush up to the position, and proves that no failover came before the line above.
@@ -238,6 +239,7 @@ class WalPrimary:
             databases=dict(databases[:MAX_DATABASES]) | ({UNLISTED: 0} if databases[MAX_DATABASES:] else {}),
             sources=self.sources(),
             restored_by=self.restored_by,
+            successor=self._find_successor(system, timeline),
         )
 
     @contextmanager
@@ -283,7 +285,7 @@ class WalPrimary:
         lines = re.findall(rb"^(\d+)\t([0-9A-F]+/[0-9A-F]+)", content, re.MULTILINE)
         return str(system), int(timeline), tuple((int(old), parse_lsn(end.decode())) for old, end in lines)
 
-    def find_successor(self, mark: WalMark) -> int:
+    def _find_successor(self, own_system: str, own_timeline: int) -> int:
         """Return the later timeline on which another host of the connection string runs the same system, or 0."""
         import psycopg  # noqa: PLC0415 - slow import
 
@@ -295,7 +297,7 @@ class WalPrimary:
             host = replace(dsn, parameters={**dsn.parameters, **address, **_PROBE})
             with suppress(psycopg.Error), _connect_for_replication(host) as connection, _deadline(connection):
                 ((system, timeline, *_),) = connection.execute("IDENTIFY_SYSTEM")
-                timelines += [int(timeline)] if system == mark.system and int(timeline) > mark.timeline else []
+                timelines += [int(timeline)] if system == own_system and int(timeline) > own_timeline else []
         return max(timelines)
 
     def drop_slot_if_unsafe(self, session: Connection) -> None:
@@ -345,12 +347,19 @@ class WalPrimary:
         return replace(self.logins[0], parameters={**self.logins[0].parameters, **address})
 
 
+def read_oids(session: Connection) -> dict[str, int]:
+    """Return the OID of each database. Its name has the encoding of the database from which it was created."""
+    return {name.decode(errors="replace"): oid for name, oid in session.execute(_LIST_OIDS)}
+
+
 def _connect_for_replication(dsn: Dsn) -> Connection:
     import psycopg  # noqa: PLC0415 - slow import
 
     parameters: dict[str, Any] = {**_CONNECTION_DEFAULTS, **dsn.parameters}
     parameters |= {"password": dsn.password, "replication": "true", "client_encoding": "UTF8"}
-    return psycopg.connect(autocommit=True, prepare_threshold=None, **parameters)
+    return psycopg.connect(
+        autocommit=True, prepare_threshold=None, **parameters | {"application_name": dsn.application}
+    )
 
 
 @contextmanager

@@ -164,7 +164,7 @@ class WalArchiver:
         with primary.session() as session:
             primary.drop_slot_if_unsafe(session)
             mark = primary.mark(session)
-            if (mark.system, mark.timeline, mark.history) != (last.system, last.timeline, last.history):
+            if mark.identity != last.identity or mark.successor > last.successor:
                 raise SourceFailed(f"{self._stream.name}: another server has become the primary", transient=True)
             receiver.heartbeats.close()  # they start again from the server's clock
             receiver.heartbeats.enter_context(primary.heartbeats(session, receiver.record_heartbeat))
@@ -207,10 +207,7 @@ class WalArchiver:
                 self._archive.vaults[WAL].create()
         with primary.session() as session:
             _require_free_slot(primary, session)
-            mark = primary.mark(session)
-            chain, mark = self._prepare_chain(
-                records, mark.replace(successor=primary.find_successor(mark)), acknowledged
-            )
+            chain, mark = self._prepare_chain(records, primary.mark(session), acknowledged)
             options = (f"--directory={chain.directory}", f"--slot={primary.slot}", "--synchronous", "--no-loop")
             child = primary.start(session, "pg_receivewal", *options)
             self._connection.callback(process.stop, child)
@@ -222,7 +219,8 @@ class WalArchiver:
 
     def _prepare_chain(self, records: list[WalRecord], mark: WalMark, acknowledged: int) -> tuple[ChainSpool, WalMark]:
         """Continue the newest chain or start one. An empty partial segment tells pg_receivewal where to begin."""
-        chain = self.spool.chain(next((record.chain for record in reversed(records) if record.marks), "none"), records)
+        starts = {record.marks[0].time: record.chain for record in records if record.marks}
+        chain = self.spool.chain(starts[max(starts)] if starts else "none", records)
         earlier, segment = marks_of(chain.records), None
         if earlier and not is_own_restore(earlier[-1], mark):
             mark = mark.replace(diverged=chain.name == self._diverged_chain)
@@ -378,7 +376,7 @@ def _store_base(
 
     with archive.lock(vault), stream.connect() as primary, archive.reporter.task(f"base backup {stream.name}") as task:
         with primary.session() as session:
-            if primary.identify(session) != (start.system, start.timeline, start.history):
+            if primary.identify(session) != start.identity:
                 raise SourceFailed(f"{stream.name}: a failover interrupted the base backup", transient=True)
             child = primary.start(session, "pg_basebackup", *options)
         try:

@@ -106,11 +106,15 @@ class SourceHistory:
 
 def read_history(listing: WalListing, source: str) -> SourceHistory:
     """Return what all streams have of a source."""
-    located = [(record, mark) for record in listing.records for mark in record.marks if source in mark.sources]
-    located.sort(key=lambda item: item[0].created)
+    located = [
+        ChainPeriod(record.stream, record.chain, marks)
+        for record in listing.records
+        if (marks := [mark for mark in record.marks if source in mark.sources])
+    ]
+    located.sort(key=lambda part: part.marks[0].time)  # a forgotten spool may be stored long after a later chain
     periods = [
-        ChainPeriod(stream, chain, sort_marks(mark for _, mark in group))
-        for (stream, chain), group in groupby(located, lambda item: (item[0].stream, item[0].chain))
+        ChainPeriod(stream, chain, sort_marks(mark for part in parts for mark in part.marks))
+        for (stream, chain), parts in groupby(located, lambda part: (part.stream, part.chain))
     ]
     seen = [period.marks[-1].time for period in periods]
     seen += [time for stream, time in listing.lost if stream in {"", *(period.stream for period in periods)}]

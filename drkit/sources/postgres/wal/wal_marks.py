@@ -64,7 +64,7 @@ class WalMark(Value):
     restored_by: _Text = ""
     """The restore that created this server, if drkit did."""
     successor: _Number = 0
-    """The later timeline of another host that was running when the archiver connected."""
+    """The later timeline on which another host of the connection string was found running."""
     diverged: bool = False
     """Whether the server has sent other WAL than the previous chain has at the same position."""
 
@@ -72,6 +72,10 @@ class WalMark(Value):
     def segment(self) -> int:
         """The number of the last segment that a recovery to this mark reads."""
         return (self.lsn - 1) // self.segment_bytes
+
+    @property
+    def identity(self) -> tuple[str, int, tuple[tuple[int, int], ...]]:
+        return self.system, self.timeline, self.history
 
     @property
     def order(self) -> tuple[int, int, float]:

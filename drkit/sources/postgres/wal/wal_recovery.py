@@ -34,7 +34,7 @@ from drkit.sources.postgres.scratch.server import (
     unpack_base_backup,
 )
 from drkit.sources.postgres.scratch.start import WITH_TIMESCALEDB, start_scratch_server
-from drkit.sources.postgres.wal.replication import LIST_OIDS
+from drkit.sources.postgres.wal.replication import read_oids
 from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.sources.postgres.wal.wal_format import WalReader, open_segment
 from drkit.sources.postgres.wal.wal_marks import ServerProfile, WalMark, format_lsn, parse_lsn
@@ -111,7 +111,11 @@ class _Recovery:
         self._archive, self._window, self._at = archive, window, at
         self._before, self._after = window.marks_around(at)
         self._server, self._stop = self._before.server, self._before.floor
-        self._preloads, self._relocates = self._server.has_timescaledb, False
+        self._optional = {
+            **self._server.settings,
+            **(WITH_TIMESCALEDB.settings if self._server.has_timescaledb else {}),
+        }
+        self._relocates = False
 
     def start(self, stack: ExitStack) -> ScratchServer:
         """Start the server. Only a failure reveals a new tablespace without reading all of the WAL."""
@@ -120,20 +124,21 @@ class _Recovery:
             try:
                 return _start_server(self._archive, self._server, self._seed(), stack)
             except VerificationFailed as error:
-                if self._preloads and "timescaledb" in error.message:
-                    self._preloads = False  # the other databases do not need it
+                text = error.message.replace('"timescaledb"', '"shared_preload_libraries"')
+                if refused := next((name for name in self._optional if f'"{name}"' in text), None):
+                    del self._optional[refused]  # such as a time zone that this machine does not know
+                    self._archive.reporter.warn(f"recovering without the server's {refused}, which is unavailable here")
                 elif not self._relocates and _TABLESPACE_FAILURE.search(error.message):
                     self._relocates = True
                 else:
                     raise
 
     def _seed(self) -> ScratchSeed:
-        settings = {**self._server.settings, "recovery_target_timeline": str(self._window.timeline)}
+        settings = {**self._optional, "recovery_target_timeline": str(self._window.timeline)}
         settings["min_wal_size"] = f"{max(80, 2 * self._after.segment_bytes // 1024**2)}MB"
         for name, least in _LIMITS.items():
             used = max(mark.server.limits.get(name, 0) for mark in (self._window.base.start, *self._window.marks))
             settings[name] = str(min(max(least, used), _MAX_LIMIT))
-        settings |= WITH_TIMESCALEDB.settings if self._preloads else {}
         if self._server.major >= 17:  # noqa: PLR2004 - since then, a trigger can refuse logins
             settings["event_triggers"] = "off"
         locales = (*self._server.locales, *self._after.server.locales)
@@ -189,7 +194,7 @@ class _Recovery:
                 "select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(), current_setting(%s, true)",
                 [SUBSTITUTED],
             )
-            databases = dict(session.execute(LIST_OIDS).fetchall())
+            databases = read_oids(session)
         if (lsn := parse_lsn(position or "0/0")) < self._stop or (last_commit and last_commit > self._at):
             raise self._damage(lsn)
         return RecoveredServer(
