@@ -53,7 +53,7 @@ from drkit.vault.site import Site
 _POSTGRES_PORT: Final = 5432
 _LAG_QUERY: Final = """select application_name, coalesce(extract(epoch from replay_lag), 0)::float8 as seconds,
  coalesce(pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), replay_lsn), 0)::int8 as size
- from pg_catalog.pg_stat_replication order by 1"""
+ from pg_catalog.pg_stat_replication where state <> 'startup' order by 1"""
 
 _CHECK_DEFAULTS: Final = {"interval": 15.0, "timeout": 10.0, "retries": 3.0}
 """Hetzner's health check defaults, in both the console and the API."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drkit.common.config.model import Config
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import LossNotAccepted, PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
 from drkit.restore.assess_plan import assess_plan
@@ -19,6 +19,8 @@ from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.steps.step import RestorePlan
 from drkit.vault.site import Site
+
+_RECOVERY_HINT = "a source that is archived continuously loses least with a time just before the loss (--at)"
 
 
 def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
@@ -95,6 +97,10 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
 def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
     check_given_up(plan)
     for refusal in assess_plan(backups, plan, preview=False).refusals:
+        if plan.is_provisional and isinstance(refusal, LossNotAccepted):  # a recovery may offer a later state
+            others = [other for other in assess_plan(backups, plan).refusals if other.message != refusal.message]
+            refusal.replace_message("\n".join(error.message for error in (refusal, *others)))
+            refusal.hint = "\n".join((*(other.hint for other in others), _RECOVERY_HINT, refusal.hint))
         raise refusal
     _confirm_consequences(backups.config, plan, plan.request, confirm)
 

@@ -153,6 +153,17 @@ def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_for
     assert "add continuous: true" in site.run("restore", "--to", "spare", expect=16).err
 
 
+def test_the_refusal_of_a_shrunken_dump_offers_the_wal_and_take_overrides_it(shop: Shop) -> None:
+    shop.sql("insert into notes (note) select 'dumped' from generate_series(1, 2000)")
+    point = shop.site.run("backup", "--json").json()["id"]
+    shop.sql("truncate notes")
+    shop.site.run("backup")
+    refusal = shop.site.run("restore", "--to", "spare", expect=16).err
+    assert refusal.index("--at") < refusal.index("--take")
+    assert "recovered to" not in shop.site.run("restore", "--to", "spare", "--take", f"database/shop={point}").err
+    assert shop.restored() == ["dumped"] * 2000
+
+
 def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
     shop.site.run("backup")
     shop.write("after the dump")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -17,20 +16,14 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
-from drkit.common.progress import PlainReporter
 from drkit.common.sandbox import docker_client, sandbox_command
 from drkit.common.values import Ref
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_history import combine_losses, read_history
-from drkit.sources.postgres.wal.wal_maintenance import find_refusals
 from drkit.sources.postgres.wal.wal_recovery import require_recoverable
-from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams, source_of
-from drkit.vault.borg import open_vaults
+from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
 
-_LISTING_SECONDS = 300.0
 _SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
 
 
@@ -107,31 +100,10 @@ def _check_scratch_server(config: Config) -> Finding:
 
 def replication_checks(config: Config) -> list[CheckSpec]:
     """Return a check of the privileges, settings and programs for each archived server."""
-    checks = [
-        CheckSpec(f"continuous archiving of {stream.name}", partial(_check_wal_stream, stream))
-        for stream in configured_streams(config)
+    streams = configured_streams(config)
+    return [
+        CheckSpec(f"continuous archiving of {stream.name}", partial(_check_wal_stream, stream)) for stream in streams
     ]
-    return (
-        [*checks, CheckSpec("recovery from the WAL", partial(_check_recovery, config), _LISTING_SECONDS)]
-        if checks
-        else []
-    )
-
-
-def _check_recovery(config: Config) -> str | Finding:
-    archive = WalArchive(config, open_vaults(config), PlainReporter())
-    listing = archive.audit(datetime.now(UTC))
-    if not (listing.records or listing.damage):
-        return warning("no WAL is archived yet", "take the first base backup: drkit backup databases")
-    refusals = [
-        refusal
-        for entry in config.wal_databases
-        for errors in find_refusals(archive, read_history(listing, source_of(entry)), entry).values()
-        for refusal in errors
-    ]
-    if refusals:
-        raise combine_losses(refusals, "a restore would stop and ask")
-    return "a restore would recover the last archived commit"
 
 
 def _check_wal_stream(stream: WalStream) -> str | Finding:

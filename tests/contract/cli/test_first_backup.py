@@ -80,7 +80,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
     plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
-    assert restored.stdout.endswith("; row counts match the backup\n")
+    assert " ".join(restored.stdout.split()).endswith("Z from vault databases; row counts match the backup")
     assert "(test restore)" in drkit("points").stdout
     assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
     assert "configured targets: spare" in drkit("restore", "--plan", expect=2).stderr

@@ -87,7 +87,9 @@ def _require_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) 
     """Refuse to ignore archived WAL because no entry has ``continuous: true``, and so no vault for it is known."""
     if draft.config.wal_databases or draft.request.point != LATEST or draft.request.accept_data_loss:
         return
-    if names := ", ".join(source.name for source in databases if DumpDetails.of(source).continuous):
+    decided = {*dict(draft.request.take), *draft.request.give_up}
+    archived = {source.name for source in databases if DumpDetails.of(source).continuous}
+    if names := ", ".join(sorted(archived - decided)):
         raise PreflightFailed(
             f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
             "add continuous: true to its entry under databases; or restore the dump: --accept-data-loss",

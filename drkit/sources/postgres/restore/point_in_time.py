@@ -37,7 +37,7 @@ from drkit.sources.postgres.wal.wal_history import (
     refuse_fallback,
 )
 from drkit.sources.postgres.wal.wal_recovery import RecoveredServer, recover
-from drkit.sources.postgres.wal.wal_spool import audit_with_spools
+from drkit.sources.postgres.wal.wal_spool import audit_with_spools, wait_for_archivers
 from drkit.sources.postgres.wal.wal_streams import source_of
 from drkit.sources.postgres.wal.wal_windows import windows_for
 from drkit.steps import restore_journal
@@ -76,8 +76,9 @@ class RecoverFromWal(RecoveryStep):
         try:
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
-            if context.restore_id and context.request.accept_data_loss:
-                error.hint += "\ngive --accept-data-loss again with --resume: it was not given for this loss"
+            if context.restore_id:
+                again = "again " if context.request.accept_data_loss else ""
+                error.hint += f"\ngive --accept-data-loss {again}with --resume; choose another state without --resume"
             raise
         for warning in recovery.warnings:
             call.warn(warning)
@@ -127,6 +128,7 @@ class PointInTimeRecovery:
         self._stack = ExitStack()
         self._accepts_any = request.accept_data_loss and earlier_errors is None
         self._dumps = _newest_dumps(catalog, request.at)
+        self._decided = {*dict(request.take), *request.give_up}
         self._losses: list[DrkitError] = []
         self._dropped: list[_Subject] = []
         self.warnings: list[str] = []
@@ -138,6 +140,8 @@ class PointInTimeRecovery:
 
     def describe(self) -> list[str]:
         """Return what ``recover`` would do and its warnings, or raise what it would raise."""
+        if self._request.at:
+            wait_for_archivers(self._archive, self._request.at)
         subjects = self._choose()
         self._settle()
         for subject in subjects:
@@ -157,6 +161,7 @@ class PointInTimeRecovery:
         Raises:
             DrkitError: there is a loss that the user has not accepted. The hint names the choices.
         """
+        wait_for_archivers(self._archive, self._request.at or datetime.now(UTC))
         subjects, points = self._choose(), list[Descriptor]()
         self._settle()
         while subjects:
@@ -233,9 +238,11 @@ class PointInTimeRecovery:
         selectors = [selector for selector in only if "/" in selector]
         required = {name for name in candidates if selectors and is_selected(_placeholder(name), selectors)}
         if isinstance(entry, CnpgDatabase) and entry.databases is None:
-            return sorted(required), is_selected(_placeholder(f"{source}/"), only)
+            dumped = candidates & self._dumps.keys()
+            is_decided = bool(dumped) and dumped <= self._decided
+            return sorted(required - self._decided), not is_decided and is_selected(_placeholder(f"{source}/"), only)
         required |= {name for name in (source_names(entry) if entry else ()) if is_selected(_placeholder(name), only)}
-        return sorted(required), False
+        return sorted(required - self._decided), False
 
     def _find_dump(self, history: SourceHistory, required: Sequence[str], *, takes_all: bool) -> DumpChoice | None:
         """Return the oldest of the dumps that would be restored without the WAL."""
@@ -312,7 +319,7 @@ class PointInTimeRecovery:
     def _dump(self, server: RecoveredServer, subject: _Subject, source: str, directory: Path) -> SourceEntry:
         """Return a source's dump, or a failed entry, for which the restore takes the next best point."""
         history, dump = subject.history, self._dumps.get(source)
-        if dump and dump.time > server.time:
+        if source in self._decided or (dump and dump.time > server.time):
             return _placeholder(source)
         configured = history.database_of(source, server.time)
         name = locate_database(

@@ -116,7 +116,9 @@ def _entry_status(
         problems.append(f"the archived WAL is {lag} s behind")
     if is_behind or attempt.slot_dropped:
         problems.append(attempt.error)
-    for source, refusals in find_refusals(archive, history, entry).items():
+    choice = choose_recovery(history, archive.config)
+    for source in source_names(entry):
+        refusals = (*choice.losses, *predict_absence(history, choice, source))
         yield ContinuousStatus(
             source=source,
             periods=tuple(recoverable_periods(history.windows)),
@@ -124,12 +126,6 @@ def _entry_status(
             problem="; ".join(filter(None, dict.fromkeys([*(error.message for error in refusals), *problems]))),
             hint="drkit runbook earlier-time" if history.changes else hint,
         )
-
-
-def find_refusals(archive: WalArchive, history: SourceHistory, entry: Database) -> dict[str, list[DrkitError]]:
-    """Return why a restore of the newest state would stop and ask, for each source of an entry."""
-    choice = choose_recovery(history, archive.config)
-    return {source: [*choice.losses, *predict_absence(history, choice, source)] for source in source_names(entry)}
 
 
 def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> dict[str, list[str]]:

@@ -2,8 +2,8 @@
 
 ``pg_receivewal`` writes to a directory for each chain. A batch stores the bytes that are new, and from time to time one
 merged archive replaces the batches. A segment stays in the spool until a merged archive has it, so a crash at any
-moment loses nothing. One process at a time owns the spool. A restore only reads it, so it neither waits for the
-archiver nor writes to the vault.
+moment loses nothing. One process at a time owns the spool. A restore only reads it, so it needs neither the
+archiver nor a vault with free space.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -24,8 +24,9 @@ from drkit.common.errors import ClusterBusy, SourceInterrupted
 from drkit.common.state_files import StateFile
 from drkit.common.streams import background_stream
 from drkit.common.values import Value
+from drkit.common.waiting import poll
 from drkit.sources.postgres.wal.derive_marks import ReceivedWal
-from drkit.sources.postgres.wal.replication import Heartbeat
+from drkit.sources.postgres.wal.replication import HEARTBEAT_SECONDS, Heartbeat
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.wal_format import open_segment, written_bytes
 from drkit.sources.postgres.wal.wal_marks import WalMark, sort_marks, thin_marks
@@ -38,6 +39,7 @@ _MERGE_BYTES = 1024**3
 """Limits an archive, and the stored segments that wait in the spool."""
 _MAX_PIECES = 64
 _MAX_MARKS = 200
+_CONNECT_SECONDS = 20.0
 _OVERLAP_FACTOR = 4
 _BLOCK = 1024**2
 _SEGMENT = re.compile(r"[0-9A-F]{24}(\.partial)?")
@@ -64,13 +66,11 @@ class WalSpool:
     def __init__(self, archive: WalArchive, stream: str) -> None:
         self._archive, self._stream = archive, stream
         self.directory = archive.directory / "streams" / archive_names.slug(stream)
-        self.last_attempt = StateFile(self.directory / "status.json", BatchAttempt, default=BatchAttempt())
+        self.last_attempt = _attempt_file(self.directory)
 
-    @contextmanager
-    def lock(self, wait: float = 0) -> Iterator[None]:
+    def lock(self, wait: float = 0) -> AbstractContextManager[None]:
         """Take ownership of the spool, or raise ``ClusterBusy`` after ``wait`` seconds."""
-        with state.exclusive_lock("spool", "WAL archiving", wait, ClusterBusy, lambda _: None, self.directory):
-            yield
+        return _lock_spool(self.directory, wait)
 
     def chain(self, name: str, records: Sequence[WalRecord]) -> ChainSpool:
         return ChainSpool(self._archive, self._stream, self.directory / "spool" / name, records)
@@ -89,8 +89,8 @@ class ChainSpool:
     def __init__(self, archive: WalArchive, stream: str, directory: Path, records: Sequence[WalRecord]) -> None:
         self._archive, self._stream, self.directory, self.name = archive, stream, directory, directory.name
         self.records = [record for record in records if record.chain == self.name]
-        self.newest_mark = StateFile[WalMark | None](directory / "mark.json", WalMark, default=None)
-        self.heartbeat = StateFile[Heartbeat | None](directory / "heartbeat.json", Heartbeat, default=None)
+        self.newest_mark: StateFile[WalMark | None] = StateFile(directory / "mark.json", WalMark, default=None)
+        self.heartbeat = _heartbeat_file(directory)
         self._complete: dict[str, SegmentPiece] = {}
 
     def record_heartbeat(self, heartbeat: Heartbeat) -> None:
@@ -238,6 +238,39 @@ def _new_pieces(content: WalRecord, stored: StoredSegments) -> dict[str, Segment
 def _overlapping_start(piece: SegmentPiece) -> int:
     """Repeat a few batches of the same size, so that a recovery can skip most of their archives."""
     return piece.start - piece.start % (_OVERLAP_FACTOR << (piece.end - piece.start).bit_length())
+
+
+def wait_for_archivers(archive: WalArchive, time: datetime) -> None:
+    """Give archivers that are just connecting a moment to receive the WAL up to a time. One that fails gets none."""
+
+    def is_settled() -> bool:
+        return not any(_is_catching_up(directory, time) for directory in archive.directory.glob("streams/*"))
+
+    if not poll(is_settled, seconds=2 * HEARTBEAT_SECONDS, interval=0.1):
+        with archive.reporter.task("waiting for the archiver to receive the newest WAL"):
+            poll(is_settled, seconds=_CONNECT_SECONDS, interval=0.2)
+
+
+def _is_catching_up(directory: Path, time: datetime) -> bool:
+    with suppress(ClusterBusy), _lock_spool(directory, 0):
+        return False
+    attempt = _attempt_file(directory).read()
+    if attempt.error or (attempt.mark and attempt.mark.time >= time):
+        return False
+    heartbeats = (_heartbeat_file(chain).read() for chain in directory.glob("spool/*"))
+    return not any(heartbeat and heartbeat.time >= time for heartbeat in heartbeats)
+
+
+def _lock_spool(directory: Path, wait: float) -> AbstractContextManager[None]:
+    return state.exclusive_lock("spool", "WAL archiving", wait, ClusterBusy, lambda _: None, directory)
+
+
+def _attempt_file(directory: Path) -> StateFile[BatchAttempt]:
+    return StateFile(directory / "status.json", BatchAttempt, default=BatchAttempt())
+
+
+def _heartbeat_file(directory: Path) -> StateFile[Heartbeat | None]:
+    return StateFile(directory / "heartbeat.json", Heartbeat, default=None)
 
 
 @contextmanager
