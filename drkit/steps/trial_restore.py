@@ -27,7 +27,7 @@ def try_restore(restore: Callable[[], Iterable[Finding]], stall_seconds: float) 
     except DrkitError as error:
         if error.unreadable or isinstance(error, _VAULT_ERRORS):
             raise
-        fault = _fault_of_this_machine(error.message) if isinstance(error, DAMAGE) else error
+        fault = _fault_of_this_machine(error.message) or (None if isinstance(error, DAMAGE) else error)
         if fault is None:
             raise
     except (OSError, process.DeadlineExceeded) as error:

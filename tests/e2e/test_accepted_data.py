@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import SourceFailed
+from drkit.sources.commands.dump_readers import count_records, read_mongodb
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
 from tests.support.vault.verify_source import ContentReport
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +36,9 @@ CREATE DEFINER = app@localhost VIEW a_base AS SELECT twice(id) AS doubled FROM o
 GRANT SELECT ON a_base TO app@localhost;
 CREATE DEFINER = app@localhost VIEW b_report AS SELECT SUM(doubled) AS total FROM a_base;
 CREATE TABLE dropped (id INT); GRANT SELECT ON dropped TO app@localhost; DROP TABLE dropped;
+/*!80014 CREATE TABLESPACE shared */; CREATE TABLE placed (id INT) /*!80014 TABLESPACE shared */;
+CREATE TRIGGER noted BEFORE UPDATE ON files FOR EACH ROW SET NEW.body = '' -- ends with a comment
+; /*M! CREATE SEQUENCE serial */; /*M! CREATE TABLE invoices (id INT DEFAULT NEXTVAL(serial)) SELECT 7 id */;
 CREATE EVENT nightly ON SCHEDULE EVERY 1 DAY DO DELETE FROM orders WHERE id < 0;
 /*M! CREATE TABLE prices (cents INT) WITH SYSTEM VERSIONING */; /*M! INSERT INTO prices VALUES (100) */;
 /*M! UPDATE prices SET cents = 200 */; /*M! GRANT SELECT ON app.prices TO PUBLIC */;
@@ -61,7 +67,7 @@ def use_busybox(pod: CommandPod) -> None:
     pod.env["PATH"] = f"{tools}:{pod.env['PATH']}"
 
 
-@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+@pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
 def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
@@ -74,8 +80,9 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
     assert (verified.problems, verified.refused, verified.warnings) == ((), (), ())
     with sql_server(pod, preset, tmp_path / "new"):
         sql(STRICT)
-        assert not pod.restore(entry)
-        assert sql(STATE) == before
+        for _ in range(2):
+            assert not pod.restore(entry)
+            assert sql(STATE) == before
     assert "grant of `app`.`dropped`" in pod.warnings[0]
 
 
@@ -197,6 +204,23 @@ def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tm
     with mongo_server(pod, tmp_path / "new", replica_set=True) as login:
         assert not pod.restore(entry)
         assert pod.run("mongoexport", *login[:-1], "-creport") == '{"_id":1}'
+
+
+def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod, tmp_path: Path) -> None:
+    with mongo_server(pod, tmp_path / "data", replica_set=True) as login:
+        pod.run("mongoimport", *login, stdin="{}")
+
+        def drop_and_dump() -> bytes:
+            # The server's own writes can follow the drop, which is then not in the dump's oplog.
+            pod.run("mongoimport", *login[:-1], "-cothers", stdin="{}")
+            pod.run("mongoimport", *login[:-1], "-cothers", "--drop")
+            pod.run("mongodump", *login[:-2], "--oplog", f"--archive={tmp_path}/dump")
+            return (tmp_path / "dump").read_bytes()
+
+        until(lambda: b"others" in drop_and_dump())
+    dump = (tmp_path / "dump").read_bytes()
+    assert "shop.orders" in count_records(read_mongodb, io.BytesIO(dump))
+    assert "shop.orders" not in count_records(read_mongodb, io.BytesIO(dump.replace(b"others", b"orders")))
 
 
 def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:

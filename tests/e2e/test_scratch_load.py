@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from docker import DockerClient
 
 from drkit.common.errors import CannotRestoreHere, PreflightFailed, VerificationFailed
+from drkit.common.findings import Finding
 from drkit.common.sandbox.docker_client import LABEL
 from drkit.common.sandbox.sandbox_command import Sandbox
 from drkit.common.sandbox.sandbox_supervisor import BUBBLEWRAP, LANDLOCK
+from drkit.steps.trial_restore import try_restore
 from drkit.vault.points.descriptor import SourceEntry
 from tests.e2e.test_volumes import build_image
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
 from tests.support.lab.lab_commands import COLD_START_SECONDS
-from tests.support.vault.verify_source import ContentReport
+from tests.support.site import Site
+from tests.support.vault.verify_source import ContentReport, verify_source
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -98,6 +103,17 @@ def test_only_a_damaged_snapshot_is_blamed(pod: CommandPod, monkeypatch: pytest.
     assert "redis-server=4.9, and add DIR/bin to verify.bin_dirs" in missing.value.hint
 
 
+def test_dump_that_hangs_is_stopped(pod: CommandPod, lab_directory: Path) -> None:
+    entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": b"DO SLEEP(600);\n-- end"})
+    (staging := lab_directory / "hanging").mkdir()
+    settings = {"staging": staging, "verify": {"bin_dirs": pod.env["PATH"].split(":")[:1]}}
+    (finding,) = try_restore(
+        lambda: (Finding(message=text) for text in verify_source(pod.vault, entry, **settings).problems), 4
+    )
+    assert (finding.exit_code, finding.message) == (16, "no progress for 4 s")
+    until(lambda: not list(staging.iterdir()))
+
+
 def test_own_commands_are_never_run(pod: CommandPod) -> None:
     with pytest.raises(CannotRestoreHere):
         pod.verify(pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]}))
@@ -119,3 +135,25 @@ def test_image_of_the_source_replaces_missing_programs(
         entry = entry.replace(details={**entry.details, "series": re.findall(r"\d+\.\d+", moved.value.message)[0]})
     assert pod.verify(entry) == ContentReport()
     assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
+
+
+@pytest.mark.parametrize("megabytes", [20, 80, 150])
+def test_small_disk_is_not_blamed_on_postgresql(
+    site: Site, database: Callable[..., str], lab_directory: Path, megabytes: int
+) -> None:
+    """The disk is too small for an empty server, for the database, and for what its load writes."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    script = """create table t as select g, repeat('x', 1500) from generate_series(1, 20000) g;
+        create table n as select 1 as n;
+        create materialized view grown as select repeat('x', 1500) from n, generate_series(1, n);
+        update n set n = 100000"""
+    site.write({"shop": database(script)})
+    site.run("backup")
+    (small := lab_directory / f"small-{megabytes}").mkdir()
+    mount = f'mount -t tmpfs -o size={megabytes}m none {small} && TMPDIR={small} exec "$@"'
+    site.wrapper = ("unshare", "--mount", "sh", "-c", mount, "sh")
+    assert (
+        "a larger disk"
+        in site.run("verify", "--deep", "--json", expect=16).json()["read_not_restored"]["database/shop"]
+    )

@@ -25,6 +25,9 @@ _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
 _IDENTIFIER = rb"`(?:[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
 NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
+_DROP = re.compile(
+    rb"\x02op\0.{4}c\0\x02ns\0.{4}([^\0.]+\.)\$cmd\0\x05ui\0.{21}\x03o\0.{4}\x02drop\0.{4}([^\0]+)", re.DOTALL
+)
 
 
 class _RawReader(io.RawIOBase):
@@ -126,7 +129,7 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
     while next_document(dump):
         pass
     counts: dict[str, int] = {}
-    finished = set()
+    finished, dropped = set(), set()
     while dump.peek(1):
         header = NAMESPACE.match(next_document(dump))
         if header is None:
@@ -134,11 +137,17 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
         collection = _add_table(counts, header[1] + b"." + header[2])
         if header[3] == b"\1":
             finished.add(collection)
-        while next_document(dump):
+        while document := next_document(dump):
             counts[collection] += 1
+            if collection == OPLOG and (drop := _DROP.match(document)):  # a restore drops it too
+                dropped |= {(drop[1] + drop[2]).decode(errors="replace")} & counts.keys()
     if not counts or finished != counts.keys():
         raise VerificationFailed("the mongodump archive is truncated")
-    return {name: count for name, count in counts.items() if not name.startswith(("admin.system.", "config."))}
+    return {
+        name: count
+        for name, count in counts.items()
+        if name not in dropped and not name.startswith(("admin.system.", "config."))
+    }
 
 
 def next_document(dump: io.BufferedReader) -> bytes:

@@ -78,7 +78,8 @@ show() {
     printf '%s\n' "$lines" | sed -e '/^$/d' -e 's/^CREATE USER /&IF NOT EXISTS /' -e 's/$/;/'
 }
 
-# Print the plugins, roles and users, each before what needs it, and set $grants. The image creates the excluded accounts.
+# Print what the databases need: plugins, tablespaces, roles and users. Set $grants.
+# The image creates the excluded accounts.
 accounts() {
     grants=
     [ "$is_admin" ] || return 0
@@ -91,6 +92,8 @@ accounts() {
         sql -e "SELECT CONCAT('CREATE ROLE IF NOT EXISTS ', $name) $from AND host = '' AND user <> 'PUBLIC'"
         show "SELECT CONCAT('SHOW CREATE USER ', $name) $from AND host <> ''"
     else
+        sql -e "/*!80014 SELECT CONCAT('CREATE TABLESPACE ', $(quoted name), ';') FROM information_schema.innodb_tablespaces
+            WHERE space_type = 'General' AND name <> 'mysql' */"
         show "SELECT CONCAT('SHOW CREATE USER ', $name) $from ORDER BY account_locked DESC"
     fi
     grants=$(show "SELECT CONCAT('SHOW GRANTS FOR ', $name) $from ORDER BY host")

@@ -49,20 +49,26 @@ load() {
     [ -s "$work/refused" ] || [ ! -s "$work/log" ] || { cat "$work/log" >&2; exit 1; }
 }
 
-# If a database is refused, its tables must not go to the previous one.
+# If a database is refused, its tables must not go to the previous one. A locked table cannot use its sequence.
+# mysqldump wraps a trigger or an event in a comment, whose end must not follow a semicolon or be in another comment.
+read_dump() {
+    LC_ALL=C sed -E -e '/^(INSERT INTO `|\()/b' -e 's/^USE `.*`;$/USE information_schema; &/' \
+        -e '/^LOCK TABLES `.*` WRITE;$/d' -e 's/;( \*\/ ?;;)$/\1/' -e "/-- |#/s/ \\*\\/ ?;;\$/\\$IFS&/" "$dump"
+}
+
 load_dump() {
     lift_limits
-    { LC_ALL=C sed 's/^USE `.*`;$/USE information_schema; &/' "$dump" || echo "; SIGNAL SQLSTATE '45000';"; } | load
+    { read_dump || echo "; SIGNAL SQLSTATE '45000';"; } | load
 }
 
 # Print "LINE 0 NAME" for the start of each item in the dump.
 index_items() {
-    LC_ALL=C sed -nE -e '/^(INSERT|\()/d' -e 's/^-- Current Database: /database /;tprint' \
+    read_dump | LC_ALL=C sed -nE -e '/^(INSERT|\()/d' -e 's/^-- Current Database: /database /;tprint' \
         -e 's/^-- [A-Za-z ]+ for (table|view|sequence) /\1 /;tprint' \
         -e 's/^(\/\*!5[0-9]+ )?CREATE.* (FUNCTION|PROCEDURE|TRIGGER|EVENT) (`[^`]*`|[^ (]*).*/\2 \3/;tprint' \
         -e 's/^CREATE (USER|ROLE) IF NOT EXISTS ([^ ;]*).*/account \2/;tprint' \
         -e 's/^GRANT (.* ON )?(.*) TO ([^ ;]*).*/grant of \2 to \3/;tprint' \
-        -e 's/^INSTALL PLUGIN ([^ ]*).*/plugin \1/;tprint' -e 'd' -e ':print' -e '=;p' "$dump" | sed 'N;s/\n/ 0 /'
+        -e 's/^(INSTALL PLUGIN|CREATE TABLESPACE) .*/prerequisite/;tprint' -e 'd' -e ':print' -e '=;p' | sed 'N;s/\n/ 0 /'
 }
 
 # Print a line of the report for each item that had an error.
@@ -72,11 +78,11 @@ name_refused() {
     while IFS=' ' read -r _ is_error text; do
         case $is_error$text in
         0database*) item=$text database=$text named= ;;
-        0account* | 0grant* | 0plugin*) item=$text named= ;;
+        0account* | 0grant* | 0prerequisite) item=$text named= ;;
         0*) [ "$item" = "$text in $database" ] || item="$text in $database" named= ;;
         *)
             [ "$named" ] || case $item:$text in
-            plugin*) ;; # it is installed already, or what needs it is refused too
+            prerequisite*) ;; # it exists already, or what needs it is refused too
             grant*:'ERROR 1146'* | grant*:'ERROR 1054'* | grant*:'ERROR 1305'*)
                 printf 'warning the %s is left out, because its object does not exist\n' "$item" ;;
             *) printf 'refused %s: %s\n' "${item:-a statement}" "$text" ;;
@@ -103,7 +109,7 @@ check_reloadable() {
         echo "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging; CREATE DATABASE $staging;"
         echo "USE $staging;"
         # shellcheck disable=SC2086
-        dump_tables --skip-triggers -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
+        dump_tables --skip-triggers --skip-add-locks -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
     } | load
     if grep -a -m 3 . "$work/log" >&2; then exit 1; fi
 }
