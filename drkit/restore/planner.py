@@ -45,6 +45,9 @@ def recovery_plan(config: Config, request: RestoreRequest) -> RestorePlan:
 def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     """Put the steps in front that recover a newer state than the recovery points have."""
     steps = [step for kind in KINDS.values() for step in kind.recovery_steps(config, plan.request)]
+    if steps and plan.choices:
+        hint = "a continuously archived database loses the least with --at and a time just before the loss"
+        plan = plan.replace(choices=(hint, *plan.choices))
     return plan.after(steps).replace(is_provisional=bool(steps))
 
 

@@ -271,7 +271,8 @@ def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     assert newest["missing"] == ["database/shop", "globals/shop"]
     assert older["complete"] is True
     site.run("verify", expect=13)
-    plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
+    assert newest["id"] in site.run("restore", "--to", "spare", expect=16).err
+    plan = site.run("restore", "--to", "spare", "--plan", "--json", "--accept-data-loss").json()["plan"]
     point_by_source = {entry["source"]: entry["point"] for entry in plan["sources"]}
     assert point_by_source["database/shop"] == older["id"]
     assert plan["warnings"]

@@ -81,5 +81,5 @@ def test_another_collation_version_falls_back_to_dumps(
     )
     runner.results["postgres"] = CreatedCluster(cluster=MAIN, cloned=cloned)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CreateRoles, "run_on_server", lambda *_: None)
+        patch.setattr(CreateRoles, "run", lambda *_: None)
         assert runner.run(roles).skipped == (not version)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from abc import abstractmethod
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -57,12 +56,6 @@ class _ServerStep(Step):
         has_no_server = isinstance(context.results.get(f"postgres {self.cluster}"), GivenUp)
         return (is_clone and not self.runs_on_clone) or has_no_server or super().is_skipped(context)
 
-    def run(self, call: StepCall) -> StepResult | None:
-        return self.run_on_server(call)
-
-    @abstractmethod
-    def run_on_server(self, call: StepCall) -> StepResult | None: ...
-
     def destination(self, call: StepCall, database: str) -> RestoreDestination:
         if self.cluster is None:
             return call.context.shared(_external_databases)[database]
@@ -83,7 +76,7 @@ class CreateRoles(_ServerStep):
     def subject(self) -> str:
         return str(self.cluster or self.source)
 
-    def run_on_server(self, call: StepCall) -> StepResult:
+    def run(self, call: StepCall) -> StepResult:
         context, servers, needed = call.context, self._servers(call), None
         if not self.all_roles:
             sources = (context.sources[load.source] for load in planned_loads(context.plan, None))
@@ -134,7 +127,7 @@ class CreateDatabase(DatabaseStep):
     action = "create"
     title = "create a staging database, unless the database exists"
 
-    def run_on_server(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> None:
         database, plan = self.target(call), call.context.plan
         # If the option was given for the plan's losses, a missing extension stops here, where --resume can accept it.
         if self.cluster or (plan.request.accept_data_loss and not plan.accepts_further_loss):
@@ -206,7 +199,7 @@ class LoadDatabase(DatabaseStep):
             first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
             raise type(first)("\n".join(error.message for error in problems), first.hint)
 
-    def run_on_server(self, call: StepCall) -> LoadedDatabase:
+    def run(self, call: StepCall) -> LoadedDatabase:
         context, database = call.context, self.target(call)
         origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.
@@ -229,7 +222,7 @@ class AnalyzeDatabase(DatabaseStep):
     limit = ConcurrencyLimit("statistics", PARALLEL_LOADS)
     runs_on_clone = True
 
-    def run_on_server(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> None:
         database = self.target(call)
         _warn(call, database, load_and_verify.analyze_database(database))
 
@@ -242,7 +235,7 @@ class VerifyDatabase(DatabaseStep):
     category = StepCategory.VERIFICATION
     runs_on_clone = True
 
-    def run_on_server(self, call: StepCall) -> StepResult:
+    def run(self, call: StepCall) -> StepResult:
         database, details = self.target(call), DumpDetails.of(call.source)
         loads = [result for result in call.inputs if isinstance(result, LoadedDatabase)]
         # The journal masks secrets, even inside names.
@@ -265,7 +258,7 @@ class RenameDatabase(DatabaseStep):
     action = "rename-database"
     title = "give the staging database its final name"
 
-    def run_on_server(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> None:
         load_and_verify.rename_database(self.target(call))
 
 
@@ -276,7 +269,7 @@ class RestoreProperties(DatabaseStep):
     is_essential = False
     title = "restore the database's owner, privileges, settings and comment"
 
-    def run_on_server(self, call: StepCall) -> None:
+    def run(self, call: StepCall) -> None:
         for difference in load_and_verify.restore_properties(self.target(call), resumed=call.is_retry):
             call.warn(difference)
 
