@@ -57,14 +57,16 @@ def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
 def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
     site: ClusterSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "drkit.sources.postgres.restore.cnpg_step.create_or_clone", lambda *_: False
-    )  # no operator runs here
+    def create_without_an_operator(*_: object) -> bool:
+        add(site.api, CLUSTERS, "db")
+        site.api.objects[CLUSTERS.path][0]["spec"] = {"instances": 1}
+        return False
+
+    monkeypatch.setattr("drkit.sources.postgres.restore.cnpg_step.create_or_clone", create_without_an_operator)
     poolers = resource("poolers", "Pooler", CLUSTERS.group)
     site.api.resources.append(poolers)
     site.api.stale["example.com/v1"] = "no endpoints"
-    add(site.api, CLUSTERS, "db")
-    site.api.objects[CLUSTERS.path][0]["spec"] = {"instances": 1}
+    create_without_an_operator()
     for name in ("bad", "good"):
         add(site.api, poolers, name)
         site.api.objects[poolers.path][-1]["spec"] = {"cluster": {"name": "db"}, "instances": 2, "pgbouncer": {}}
