@@ -16,6 +16,7 @@ import pytest
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.sandbox import docker_client
+from drkit.common.sandbox.scratch_space import find_scratch_directory
 from drkit.common.state import owned_directory
 from drkit.sources.postgres.scratch import container
 from drkit.sources.postgres.scratch.server import ScratchServer
@@ -72,8 +73,8 @@ def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) ->
 @pytest.fixture
 def leftover_containers(image: str, tmp_path: Path) -> Iterator[dict[str, str]]:
     """Create containers whose workspace is unlocked, locked, and in another directory."""
-    parent = Path(tempfile.gettempdir())
-    unlocked = Path(tempfile.mkdtemp(prefix=f"drkit-{os.getpid()}-"))
+    parent = find_scratch_directory(None)
+    unlocked = Path(tempfile.mkdtemp(prefix=f"drkit-{os.getpid()}-", dir=parent))
     with owned_directory(parent, "drkit-1-") as locked:
         workspaces = {"dead": unlocked, "living": locked, "elsewhere": tmp_path / f"{unlocked.name}-elsewhere"}
         for path in workspaces.values():
