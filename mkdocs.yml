@@ -65,6 +65,7 @@ nav:
       - Metrics and alerts: monitoring/README.md
       - k3s installations: installations.md
       - CloudNativePG: cloudnative-pg.md
+      - Guarantees: guarantees.md
       - Security: security.md
   - Project:
       - Tests and speed: testing.md

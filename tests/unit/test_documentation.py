@@ -61,8 +61,14 @@ def test_every_guide_is_executed() -> None:
     assert set(re.findall(r'\bguide\("([\w-]+)"\)', tests)) == {page.stem for page in ROOT.glob("docs/guides/*.md")}
 
 
-def test_files_and_functions_in_contributing_exist() -> None:
-    references = re.findall(r"`([\w/]+/[\w.]*)(?:: (\w+))?`", document("CONTRIBUTING.md").text)
+def test_tests_of_the_guarantees_exist() -> None:
+    code = "".join(file.read_text() for file in ROOT.glob("tests/**/*.py"))
+    assert set(re.findall(r"`(test_\w+)`", document("docs/guarantees.md").text)) <= set(re.findall(r"def (\w+)", code))
+
+
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/guarantees.md"])
+def test_named_files_and_functions_exist(page: str) -> None:
+    references = re.findall(r"`([\w/]+/[\w.]*)(?:: (\w+))?`", document(page).text)
     assert references
     for name, symbol in references:
         path = ROOT / name if (ROOT / name).exists() else ROOT / "drkit" / name
