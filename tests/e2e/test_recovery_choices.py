@@ -69,6 +69,18 @@ def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(h
     assert history.restored(offered_times(refusal(history, "was dropped"))[0]) == [0, 1]
     assert history.restored(accept_data_loss=True) == [0, 1]
     assert history.restored(source="blog") == [2]
+    history.kill_archiver()
+    assert offered_times(refusal(history, "its WAL ends before that", datetime.now(UTC)))[0] < before
+
+
+def test_a_database_that_was_recreated_names_the_last_state_of_the_earlier_one(history: ServerHistory) -> None:
+    history.write(1)
+    history.sql("drop database shop", database="postgres")
+    history.create("shop")
+    history.wait_for_receiver()
+    with recovery(history) as step:
+        step.recover()
+    assert history.restored(datetime.fromisoformat(step.warnings[0].split("--at ")[1])) == [0, 1]
 
 
 def test_a_renamed_database_and_a_changed_configuration_keep_their_wal(history: ServerHistory) -> None:

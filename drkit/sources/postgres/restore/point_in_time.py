@@ -29,6 +29,7 @@ from drkit.sources.postgres.wal.wal_history import (
     SourceHistory,
     choose_recovery,
     combine_losses,
+    describe_recreation,
     last_existence,
     locate_database,
     predict_absence,
@@ -43,6 +44,7 @@ from drkit.sources.postgres.wal.wal_windows import windows_for
 from drkit.steps import restore_journal
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
+from drkit.steps.restore_summaries import journal_paths
 from drkit.steps.step import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.step_results import RecoveredPoints
 from drkit.vault.points import archive_names, signing
@@ -64,15 +66,10 @@ class RecoverFromWal(RecoveryStep):
     """Also keep the files of CloudNativePG clusters, so that they can be cloned."""
 
     def preview(self, context: RestoreContext) -> list[str]:
-        return _start_recovery(context, earlier_errors=None).describe()
+        return _start_recovery(context).describe()
 
     def run(self, call: StepCall) -> RecoveredPoints:
-        context, earlier_errors = call.context, None
-        if context.request.accept_failures:
-            path = restore_journal.open_journal(context.plan.target, context.restore_id).path
-            entries = restore_journal.read_history(path).entries_of(restore_journal.StatusEntry)
-            earlier_errors = "\n".join(entry.error for entry in entries if entry.step == self.id)
-        recovery = _start_recovery(context, earlier_errors=earlier_errors)
+        context, recovery = call.context, _start_recovery(call.context)
         try:
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
@@ -88,7 +85,11 @@ class RecoverFromWal(RecoveryStep):
         return RecoveredPoints(recovered_points=tuple(point.id for point in points))
 
 
-def _start_recovery(context: RestoreContext, *, earlier_errors: str | None) -> PointInTimeRecovery:
+def _start_recovery(context: RestoreContext) -> PointInTimeRecovery:
+    earlier_errors = None
+    if context.request.accept_failures:  # only the newest restore can be resumed before its recovery is done
+        journal = restore_journal.read_history(journal_paths(context.plan.target)[0])
+        earlier_errors = "\n".join(entry.error for entry in journal.entries_of(restore_journal.StatusEntry))
     vaults = {name: vault for name, vault in context.vaults.items() if name != RECOVERED}
     archive = WalArchive(context.config, ConfiguredVaults(vaults), context.reporter)
     request = context.request.replace(accept_data_loss=context.plan.accepts_further_loss)
@@ -205,11 +206,8 @@ class PointInTimeRecovery:
                 continue
             dump = self._find_dump(history, required, takes_all=takes_all)
             choice = choose_recovery(history, config, at, dump)
-            if (
-                not (choice.windows or (entry and entry.continuous))
-                and dump
-                and dump.time > (history.last_seen or dump.time)
-            ):
+            ended_before_dump = dump and history.last_seen and history.last_seen < dump.time
+            if ended_before_dump and not (entry and entry.continuous):
                 continue  # archiving was turned off before that dump
             self._losses += [refuse_fallback(source, failure, dump)] if failure else choice.losses
             self.warnings += choice.warnings
@@ -322,9 +320,8 @@ class PointInTimeRecovery:
         if source in self._decided or (dump and dump.time > server.time):
             return _placeholder(source)
         configured = history.database_of(source, server.time)
-        name = locate_database(
-            configured, history.marks_until(subject.choice.windows[0], server.time), server.databases
-        )
+        marks = history.marks_until(subject.choice.windows[0], server.time)
+        name = locate_database(configured, marks, server.databases)
         if name is None:
             existed = last_existence(history, configured, server.time)
             self._losses.append(refuse_absence(source, server.time, existed, dump))
@@ -335,6 +332,7 @@ class PointInTimeRecovery:
             return _placeholder(source)
         if name != configured:
             self.warnings.append(f"{source}: the database {configured} had been renamed to {name}")
+        self.warnings += describe_recreation(source, name, marks, server.databases, dump)
         checksums = self._archive.config.fingerprints == "content"
         try:
             with self._archive.reporter.task(f"reading {source}"):

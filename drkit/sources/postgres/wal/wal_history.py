@@ -214,6 +214,13 @@ def _at(time: datetime) -> str:
     return f"--at {format_timestamp_exact(time)}"
 
 
+def _last_state(history: SourceHistory, time: datetime) -> datetime:
+    """Return the time to offer in place of one at which the source's database had been dropped."""
+    if any(predict_absence(history, RecoveryChoice(windows=windows_for(history.windows, time)), history.source, time)):
+        return last_existence(history, history.database_of(history.source, time), time) or time
+    return time
+
+
 def _refuse_changes(history: SourceHistory, reached: datetime | None, dump: DumpChoice | None) -> Iterator[DrkitError]:
     changes = [change for change in history.changes if reached and change.ended < reached]
     hints = [change.hint for change in changes[-1:]]
@@ -226,7 +233,7 @@ def _refuse_changes(history: SourceHistory, reached: datetime | None, dump: Dump
     choices = []
     for change in changes:
         for window in windows_for(history.windows, change.ended)[:1]:
-            end = min(window.end, change.ended)
+            end = _last_state(history, min(window.end, change.ended))
             option = _at(end) + (" --accept-data-loss" if changes[0].ended < end else "")
             choices.append(f"for the last state before {change.reason}: {option}")
     choices.append(f"for the later server's state of {format_timestamp(reached)}, add --accept-data-loss")
@@ -249,7 +256,8 @@ def _refuse_shortfall(
     choices = []
     if reached:
         state = f"its dump of {format_timestamp(reached)}" if dump else "the last state before that"
-        choices.append(f"for {state}: {f'--point {dump.point}' if dump else _at(reached)}, or add --accept-data-loss")
+        option = f"--point {dump.point}" if dump else _at(_last_state(history, reached))
+        choices.append(f"for {state}: {option}, or add --accept-data-loss")
     else:
         choices.append("to continue without its WAL, add --accept-data-loss")
     if following and not any(change.ended < following for change in history.changes):
@@ -278,6 +286,16 @@ def locate_database(name: str, marks: Sequence[WalMark], databases: Mapping[str,
         return name
     oid = next((mark.databases[name] for mark in marks if name in mark.databases), None)
     return next((other for other in databases if databases[other] == oid), None)
+
+
+def describe_recreation(
+    source: str, name: str, marks: Sequence[WalMark], databases: Mapping[str, int], dump: DumpChoice | None
+) -> list[str]:
+    """Warn if another database has had the name since the last dump. For earlier ones, a dump reports the shrinkage."""
+    times = [mark.time for mark in marks if mark.databases.get(name) not in {None, databases.get(name)}]
+    if not times or (dump and times[0] < dump.time):
+        return []
+    return [f"{source}: the database {name} was recreated; for the last state of the earlier one: {_at(times[0])}"]
 
 
 def last_existence(history: SourceHistory, name: str, before: datetime) -> datetime | None:
