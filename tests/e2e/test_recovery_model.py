@@ -27,6 +27,8 @@ __all__ = ["shop_files"]
 
 _SOURCES = {"shop": "shop", "blog": "blog", "store": "shop"}
 _NAMES = ("shop", "blog", "other")
+_FEW = 6
+"""CI runs the same histories each time."""
 _PICK = st.integers(0, 5)
 
 
@@ -263,7 +265,7 @@ class RecoveryModel(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     "histories",
     [
-        pytest.param(3, marks=pytest.mark.slow, id="few"),
+        pytest.param(_FEW, marks=pytest.mark.slow, id="few"),
         pytest.param(int(os.environ.get("DRKIT_HISTORIES", "50")), marks=pytest.mark.hours, id="many"),
     ],
 )
@@ -273,5 +275,7 @@ def test_a_restore_has_the_rows_of_its_time_or_refuses(
     monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 2)
     # Shrinking would take hours, and a history is short enough to read.
-    options = settings(max_examples=histories, stateful_step_count=10, phases=[Phase.generate], database=None)
+    options = settings(
+        max_examples=histories, stateful_step_count=10, phases=[Phase.generate], derandomize=histories == _FEW
+    )
     run_state_machine_as_test(lambda: RecoveryModel(lab_directory, shop_files), settings=options)  # type: ignore[arg-type]
