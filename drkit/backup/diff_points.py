@@ -1,46 +1,80 @@
-"""Differences between two recovery points. Each kind compares its own sources."""
+"""Differences between backups. Each kind compares its own sources."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import expected_sources, kind_of
 from drkit.steps.source_kind import PointDifference, diff_value
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.point import Point, SourceCopies
+from drkit.vault.points.selection import ExpectedSources, is_removed
 from drkit.vault.site import Site
 from drkit.vault.vault import Vault
 
 
-class PointDiff(Value):
-    """The changes between the points with two ids."""
+class ComparedPoints(Value):
+    """The ids of two points, and the sources that were compared between them."""
 
     old: str
     new: str
+    sources: tuple[str, ...]
+
+
+class PointDiff(Value):
+    """What was compared, and the changes."""
+
+    compared: tuple[ComparedPoints, ...]
     changes: tuple[PointDifference, ...]
 
 
 def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff:
-    """Compare two points. Without ``old``, take the one before ``new``."""
+    """Compare two points. Without ``old``, compare the last two backups of each source, up to ``new``."""
     catalog = site.read_catalog()
     later = catalog.find(new)
-    older = catalog.points[catalog.points.index(later) + 1 :]
-    if not (old or older):
-        raise NoSuchPoint(f"there is no recovery point before {later.id}", "create another: drkit backup")
-    earlier = catalog.find(old) if old else older[0]
-    before, after = (open_descriptor(point, site.vaults, site.verifier) for point in (earlier, later))
-    in_details = diff_descriptors(earlier.with_best_copies(before), later.with_best_copies(after))
-    in_archives = diff_archives(
-        before.replace(sources=tuple(earlier.usable(before.sources))),
-        after.replace(sources=tuple(later.usable(after.sources))),
+    points = [later, catalog.find(old)] if old else catalog.points[catalog.points.index(later) :]
+    # What is configured now says nothing about an earlier point.
+    compared = pair_backups(points, replace(expected_sources(site.config), names=frozenset()))
+    if not compared:
+        raise NoSuchPoint(f"no source of {later.id} has another backup to compare", "list the points: drkit points")
+    changes: list[PointDifference] = []
+    for pair in compared:
+        changes += _diff_pair(site, catalog.find(pair.old), catalog.find(pair.new), pair.sources, reporter)
+    return PointDiff(compared=compared, changes=tuple(changes))
+
+
+def pair_backups(points: Sequence[Point], expected: ExpectedSources) -> tuple[ComparedPoints, ...]:
+    """Return, for each source, the two newest points that have it or would have had it. Points are newest first."""
+    names = {point.id: {source.name for source in point.sources} for point in points}
+    pairs: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for name, source in sorted({source.name: source for point in points for source in point.sources}.items()):
+        match [point.id for point in points if name in names[point.id] or is_removed(source, [point], expected)]:
+            case [new, old, *_] if name in names[old] | names[new]:
+                pairs[old, new].append(name)
+    return tuple(ComparedPoints(old=old, new=new, sources=tuple(sources)) for (old, new), sources in pairs.items())
+
+
+def _diff_pair(
+    site: Site, old: Point, new: Point, names: Collection[str], reporter: Reporter
+) -> Iterator[PointDifference]:
+    def read(point: Point) -> Descriptor:
+        descriptor = open_descriptor(point, site.vaults, site.verifier)
+        return descriptor.replace(sources=tuple(source for source in descriptor.sources if source.name in names))
+
+    before, after = read(old), read(new)
+    yield from diff_descriptors(old.with_best_copies(before), new.with_best_copies(after))
+    yield from diff_archives(
+        before.replace(sources=tuple(old.usable(before.sources))),
+        after.replace(sources=tuple(new.usable(after.sources))),
         site.vaults,
         reporter.warn,
     )
-    return PointDiff(old=earlier.id, new=later.id, changes=in_details + in_archives)
 
 
 def diff_descriptors(old: Descriptor, new: Descriptor) -> tuple[PointDifference, ...]:

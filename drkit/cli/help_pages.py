@@ -21,7 +21,7 @@ from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 
 _COMMAND_GROUPS = {
     "Set up": "init check keys",
-    "Back up": "backup verify points prune accept-loss vault",
+    "Back up": "backup verify points find prune accept-loss vault",
     "Restore": "restore restore-table extract teardown runbook",
     "Rehearse": "rehearse drill audit",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",

@@ -1,7 +1,9 @@
-"""``drkit points``: list, show, files, diff, drop."""
+"""``drkit points`` with its subcommands, and ``drkit find``."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,10 +22,11 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.common.clock import SystemClock, format_timestamp
-from drkit.common.errors import WrongKey
+from drkit.common.errors import NoSuchPoint, WrongKey
 from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
+    from drkit.backup.find_items import FoundItem
     from drkit.backup.inspect_points import ListedPoint, PointList, ShownPoint
     from drkit.steps.source_kind import PointDifference
 
@@ -38,9 +41,11 @@ def add_to(app: typer.Typer) -> None:
     group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
     group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
     group.command("files", epilog=exit_codes_help(*_EXIT_CODES, 13))(files)
+    group.command("print", epilog=exit_codes_help(*_EXIT_CODES, 13))(print_item)
     group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
     group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)
     app.add_typer(group, name="points")
+    app.command(epilog=exit_codes_help(*_EXIT_CODES))(find)
 
 
 @handle_errors
@@ -76,7 +81,9 @@ def _show_catalog(config_file: Path | None, *, as_json: bool) -> None:
 
 def _print_list(listing: PointList) -> None:
     if listing.points:
-        print_table(["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED"], [*map(_format_row, listing.points)])
+        print_table(
+            ["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED", "HOLDS"], [*map(_format_row, listing.points)]
+        )
     elif listing.problems:
         print_line(f"no trusted recovery point; {len(listing.problems)} untrusted or unreadable")
     else:
@@ -97,7 +104,9 @@ def _format_row(point: ListedPoint) -> list[str]:
         verified = f"{last.at:%Y-%m-%d} ({'test restore' if last.level == RESTORED else last.level})"
     count = f"{point.intact} of {len({source.name for source in point.sources})}"
     condition = f"{point.state}, SHRANK" if point.shrinkage else point.state
-    return [point.id, condition, count, format_size(point.size), verified]
+    kinds = Counter({source.name: source.kind for source in point.sources if source.stored}.values())
+    holds = ", ".join(f"{kind} ({number})" if number > 1 else kind for kind, number in kinds.items())
+    return [point.id, condition, count, format_size(point.size), verified, holds]
 
 
 @handle_errors
@@ -145,7 +154,7 @@ def _print_point(point: ShownPoint) -> None:
 
 @handle_errors
 def diff(
-    old: Annotated[str, typer.Argument(help="The earlier point. Default: the second newest.")] = "",
+    old: Annotated[str, typer.Argument(help="The earlier point. Default: each source's previous backup.")] = "",
     new: Annotated[str, typer.Argument(help="The later point.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -162,7 +171,8 @@ def diff(
     if as_json:
         show_json(result)
         return
-    print_line(f"{result.old} → {result.new}")
+    for pair in result.compared:
+        print_line(f"{pair.old} → {pair.new}")
     if not result.changes:
         print_line("no difference")
         return
@@ -217,7 +227,7 @@ def files(
     as_json: JsonOption = False,
 ) -> None:
     """List the files in the backup of a volume."""
-    from drkit.backup.list_files import list_files
+    from drkit.backup.read_backup import list_files
     from drkit.vault.site import open_site
 
     listing = list_files(open_site(config_file), point, source, path, reporter())
@@ -226,3 +236,54 @@ def files(
     else:
         rows = [[file.mode, str(file.size), format_timestamp(file.modified), file.path] for file in listing.files]
         print_table(["MODE", "BYTES", "MODIFIED", "PATH"], rows)
+
+
+@handle_errors
+def print_item(
+    point: Annotated[str, typer.Argument(help="The point's id, or latest.")],
+    name: Annotated[str, typer.Argument(help="The object, as manifests/NAMESPACE/KIND/NAME.")],
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Print one backed-up object, with the values of a Secret masked."""
+    from drkit.backup.read_backup import format_item
+    from drkit.vault.site import open_site
+
+    item = format_item(open_site(config_file), point, name, reporter())
+    if as_json:
+        show_json(item)
+    else:
+        print(item.text, end="")
+
+
+@handle_errors
+def find(
+    pattern: Annotated[str, typer.Argument(help="A part of a name. It may contain * and ?.")],
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show when something last existed, and when it changed.
+
+    Searches all recovery points for objects, databases, tables and files.
+    """
+    from drkit.backup.find_items import find_items
+    from drkit.vault.site import open_site
+
+    with reporter() as progress:
+        found = find_items(open_site(config_file), pattern, progress)
+        for problem in found.not_searched:
+            progress.warn(f"not searched: {problem}")
+    if not found.items:
+        raise NoSuchPoint(f"nothing found for {pattern}", "try a shorter part of the name")
+    if as_json:
+        show_json(found)
+    else:
+        rows = [row for item in found.items for row in _format_versions(item)]
+        print_table(["NAME", "SINCE", "LAST POINT", ""], rows)
+
+
+def _format_versions(item: FoundItem) -> Iterator[list[str]]:
+    rows = [[format_timestamp(item.missing_since), "", "MISSING"]] if item.missing_since else []
+    rows += [[format_timestamp(version.first_seen), version.point, version.summary] for version in item.versions]
+    for index, row in enumerate(rows):
+        yield ["" if index else printable(item.name), *row]

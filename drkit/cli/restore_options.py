@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from drkit.cli.common import reporter
 from drkit.cli.completion import complete_modes, complete_targets, complete_vaults
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.user_time import parse_user_time
 
 if TYPE_CHECKING:
     from drkit.steps.request import RestoreMode
@@ -31,7 +33,9 @@ PointOption = Annotated[
 ]
 AtOption = Annotated[
     str,
-    typer.Option("--at", metavar="TIME", help="Restore the newest state at or before this time (ISO 8601, UTC)."),
+    typer.Option(
+        "--at", metavar="TIME", help="Restore the state at this time: ISO 8601, '14:29 yesterday' (local) or '2h ago'."
+    ),
 ]
 TakeOption = Annotated[
     list[str] | None, typer.Option(metavar="SOURCE=ID", help="Take this source from another point; may be repeated.")
@@ -103,11 +107,16 @@ def parse_mode(text: str) -> RestoreMode | None:
 
 
 def parse_restore_time(text: str) -> datetime | None:
-    """Parse ``--at``. A time without a zone is UTC."""
+    """Parse ``--at``, and say what it means unless it is in UTC already."""
+    if not text:
+        return None
     try:
-        return parse_timestamp(text) if text else None
+        moment = parse_user_time(text, SystemClock().now())
     except ValueError as error:
-        raise UsageError(f"--at {text}: expected a time such as 2026-03-01T04:00:00Z") from error
+        raise UsageError(f"--at {text}: {error}") from error
+    if not text.endswith(("Z", "+00:00")):
+        reporter().note(f"--at {text} is {format_timestamp(moment)}")
+    return moment
 
 
 def parse_taken(options: list[str]) -> tuple[tuple[str, str], ...]:

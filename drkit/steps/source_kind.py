@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from drkit.cluster.kube.api import KubeApi, KubeClient
 from drkit.common.check_runner import CheckSpec
@@ -74,6 +74,14 @@ class ListedFile(Value):
     path: str
 
 
+class ItemState(NamedTuple):
+    """An object, table or file in one backup. It has changed if either field has."""
+
+    summary: str
+    """Such as ``900 rows``."""
+    digest: object = None
+
+
 @dataclass(frozen=True)
 class SourceSuggestion:
     """Why a source should be added, and the keys of drkit.yaml that add it."""
@@ -96,6 +104,8 @@ class SourceKind(Generic[D]):
     """Whether ``verify`` loads the source into a scratch server, instead of only reading it."""
     verified_last: ClassVar[bool] = False
     """Whether ``verify`` is so slow that other kinds go first."""
+    reads_to_list: ClassVar[bool] = False
+    """Whether ``list_items`` reads the entire archive."""
     needs_cluster: ClassVar[bool] = True
     """Whether the kind can only be restored to a target that is a cluster."""
 
@@ -206,6 +216,19 @@ class SourceKind(Generic[D]):
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
         """Return the files at or below the paths, for ``drkit points files``."""
         raise UsageError(f"{entry.name} has no list of files", "name a volume; drkit points show lists the sources")
+
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
+        """Return what ``drkit find`` searches in a source. Each name is the source's, ``/`` or ``:``, and a path."""
+        return {
+            f"{entry.name}:{item}": ItemState(f"{count} {unit}")
+            for unit, counts in self.measure(entry).items()
+            for item, count in counts.items()
+            if item
+        }
+
+    def format_item(self, entry: SourceEntry, vault: Vault, name: str) -> str:
+        """Return the text of one of the ``list_items``, without secrets, for ``drkit points print``."""
+        raise UsageError(f"{name} cannot be printed", f"extract it: drkit extract --only {entry.name} --into DIR")
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         """Compare the details of two complete backups of a source."""

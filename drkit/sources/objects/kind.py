@@ -12,6 +12,7 @@ from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import (
     Counts,
+    ItemState,
     PointDifference,
     SourceKind,
     VerifyCall,
@@ -31,6 +32,7 @@ class Manifests(SourceKind[ExportDetails]):
 
     name = "manifests"
     details = ExportDetails
+    reads_to_list = True
     traits = SourceTraits(usable_if_partial=True)
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
@@ -51,6 +53,16 @@ class Manifests(SourceKind[ExportDetails]):
         from drkit.sources.objects.stored_export import verify_export
 
         return verify_export(call)
+
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
+        from drkit.sources.objects.stored_export import list_export
+
+        return list_export(entry, vault)
+
+    def format_item(self, entry: SourceEntry, vault: Vault, name: str) -> str:
+        from drkit.sources.objects.stored_export import format_object
+
+        return format_object(entry, vault, name)
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         before, after = (self.details.of(entry).versions.get("kubernetes") for entry in (old, new))

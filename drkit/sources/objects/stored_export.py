@@ -1,18 +1,27 @@
-"""Verifying and comparing the exports in a vault."""
+"""Verifying, comparing and searching the exports in a vault."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing
 
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.object_diff import TypedObject, diff_objects
+from drkit.common.disclosure.hidden_values import HIDDEN
+from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
+from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects
+from drkit.sources.objects.restore.apply_object import object_digest
+from drkit.sources.objects.restore.object_selection import NO_NAMESPACE, ObjectSelector, parse_selector, select_objects
 from drkit.steps.source_kind import (
+    ItemState,
     PointDifference,
     VerifyCall,
 )
@@ -60,6 +69,43 @@ def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
                 before=field.before or None,
                 after=field.after or None,
             )
+
+
+def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
+    """Return the objects that a restore would apply, each under the selector that restores it."""
+    groups_per_kind = Counter(kind.kind for kind in ExportDetails.of(entry).kinds.values())
+    items = {}
+    with closing(_read_objects(vault, entry)) as objects:
+        for kind, obj in restorable_objects(objects):
+            is_ambiguous = "." in kind.group and groups_per_kind[kind.kind] > 1
+            kind_name = f"{kind.plural}.{kind.group}" if is_ambiguous else kind.kind
+            selector = ObjectSelector(fields.namespace(obj) or NO_NAMESPACE, kind_name, fields.name(obj))
+            items[str(selector)] = ItemState("", object_digest(obj))
+    return items
+
+
+def format_object(entry: SourceEntry, vault: Vault, name: str) -> str:
+    """Return the manifest of the object that a selector names, as YAML. The values of a Secret are masked.
+
+    Raises:
+        UsageError: the selector does not name one object.
+        NoSuchPoint: the export does not have it.
+    """
+    selector = parse_selector(name)
+    if not selector.name:
+        raise UsageError(f"{name}: expected manifests/NAMESPACE/KIND/NAME", f"list the objects: drkit find {name}/")
+    with closing(_read_objects(vault, entry)) as objects:
+        ((kind, obj),) = restorable_objects(select_objects(objects, [selector]))
+    return dump_yaml(_mask_secret(obj) if kind.kind == "Secret" else obj)
+
+
+def _mask_secret(secret: Object) -> Object:
+    """Mask the annotations too: kubectl and other tools keep a copy of the applied object in one."""
+
+    def masked(parent: Object, *keys: str) -> Object:
+        return parent | {key: dict.fromkeys(fields.mapping(parent, key), HIDDEN) for key in keys if key in parent}
+
+    return masked(secret, "data", "stringData", "spec") | {"metadata": masked(secret["metadata"], "annotations")}
 
 
 def _read_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObject]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import (
     Counts,
+    ItemState,
     PointDifference,
     SourceKind,
     VerifyCall,
@@ -32,6 +33,7 @@ from drkit.steps.source_kind import (
 )
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
+from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
     from drkit.steps.request import RestoreRequest
@@ -93,6 +95,12 @@ class Databases(SourceKind[DumpDetails]):
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
         return {"rows": dump.row_counts, "large objects": {"": dump.large_objects}, "bytes": {"": entry.size}}
+
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:  # noqa: ARG002 - the details have them
+        tables = self.details.of(entry).tables
+        return {
+            f"{entry.name}:{name}": ItemState(f"{table.rows} rows", table.checksum) for name, table in tables.items()
+        }
 
     def checks(self, config: Config) -> Sequence[CheckSpec]:
         from drkit.sources.postgres.postgres_checks import database_checks, replication_checks, scratch_checks

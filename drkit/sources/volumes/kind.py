@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,11 +12,13 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.findings import Finding
+from drkit.common.text_format import format_size
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import (
     Counts,
+    ItemState,
     ListedFile,
     PointDifference,
     SourceKind,
@@ -37,6 +39,7 @@ class Volumes(SourceKind[VolumeDetails]):
 
     name = "volumes"
     details = VolumeDetails
+    reads_to_list = True
     # A backup of the cluster always has its topology, also when the last claim has been deleted.
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
@@ -84,6 +87,16 @@ class Volumes(SourceKind[VolumeDetails]):
             for name, file in list_volume_files(vault, entry, paths).items()
             if name != "." and is_within(name, paths)
         ]
+
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
+        from drkit.sources.volumes.volume_archive import printable_name
+        from drkit.sources.volumes.volume_files import list_volume_files
+
+        return {
+            f"{entry.name}:{printable_name(name)}": ItemState(format_size(file.size), file.digest)
+            for name, file in list_volume_files(vault, entry, ["."]).items()
+            if not file.is_directory
+        }
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
         before, after = self.details.of(old), self.details.of(new)

@@ -45,7 +45,7 @@ class Catalog:
     listings: Sequence[VaultListing] = field(default=(), compare=False, repr=False)
 
     def find(self, point: str) -> Point:
-        """Return the point for an id, a unique id prefix or ``latest``.
+        """Return the point for an id, the start of an id or of its random part, or ``latest``.
 
         Raises:
             NoSuchPoint: no point matches, or several do.
@@ -58,6 +58,7 @@ class Catalog:
                 raise NoSuchPoint("there is no recovery point yet", "create one: drkit backup")
             return self.points[0]
         matches = [candidate for candidate in self.points if candidate.id.startswith(point)]
+        matches = matches or [candidate for candidate in self.points if f"-{point}" in candidate.id]
         if len(matches) != 1:
             count = "no recovery point" if not matches else f"{len(matches)} recovery points"
             raise NoSuchPoint(f"{count} with the id {point}", "list them: drkit points")

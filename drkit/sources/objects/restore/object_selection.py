@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -311,7 +312,7 @@ def _check_matches(selector: ObjectSelector, kinds: set[Resource], suggestions: 
             f"the recovery point has no {selector}",
             f"did you mean {', or '.join(suggestions[:_MAX_SUGGESTIONS])}?"
             if suggestions
-            else "inspect its contents: drkit extract --into DIR",
+            else f"find the last point that has it: drkit find {shlex.quote(selector.name or selector.namespace)}",
         )
     if selector.kind and len(kinds) > 1:
         choices = ", ".join(sorted(f"{kind.plural}.{kind.group}" if kind.group else kind.plural for kind in kinds))

@@ -1,0 +1,97 @@
+"""``drkit find``, ``points print`` and ``points diff``, with a real source of every kind."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.backup.diff_points import diff_points
+from drkit.backup.find_items import find_items
+from drkit.cli.main import app
+from drkit.common.progress import PlainReporter
+from drkit.sources.k3s.restore.stale_objects import SECRETS
+from drkit_lab.postgres import LabPostgres
+from tests.support.every_kind import EveryKind, every_kind
+from tests.support.kube.api_server import LIST_VERBS
+
+INVOICE = "volumes/docfast/uploads:invoice"
+
+
+@pytest.fixture
+def world(
+    tmp_path: Path, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[EveryKind]:
+    with every_kind(tmp_path, postgres, database(), "unused") as created:
+        monkeypatch.setattr("drkit.vault.site.open_site", lambda _: created.site)
+        yield created
+
+
+def history(world: EveryKind, pattern: str) -> dict[str, list[str]]:
+    """Return the last point of each version, by name."""
+    return {
+        item.name: ["missing"] * bool(item.missing_since) + [version.point for version in item.versions]
+        for item in find_items(world.site, pattern, PlainReporter()).items
+    }
+
+
+def test_last_point_of_everything_that_was_deleted_is_found(world: EveryKind) -> None:
+    world.back_up()
+    good = world.back_up().descriptor.id
+    for example in world.examples.values():
+        if example.empty:
+            example.empty()
+    newest = world.back_up().descriptor.id
+    assert history(world, "inv*ce") == {INVOICE: ["missing", good]}
+    assert history(world, "shop/service/") == {"manifests/shop/Service/sql": ["missing", good]}
+    assert history(world, "orders") == {
+        "command/shop/db:orders": [newest, good],
+        "database/shop:public.orders": ["missing", good],
+    }
+    assert history(world, "database/shop") == {"database/shop": [newest, good]}
+    printed = CliRunner().invoke(app, ["find", "invoice"]).stdout
+    assert printed.index(INVOICE) < printed.index("MISSING") < printed.index(good)
+    assert CliRunner().invoke(app, ["find", "typo"]).exit_code == 15
+
+
+def test_large_volume_is_read_only_on_request(world: EveryKind, monkeypatch: pytest.MonkeyPatch) -> None:
+    point = world.back_up(world.sources("volumes/docfast/uploads")).descriptor.id
+    monkeypatch.setattr("drkit.backup.find_items._MAX_UNASKED_BYTES", 1)
+    found = find_items(world.site, "invoice", PlainReporter())
+    assert found.items == ()
+    for pattern in (shlex.split(found.not_searched[0])[-1], "docfast/uploads:invoice"):
+        assert history(world, pattern) == {INVOICE: [point]}
+
+
+def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) -> None:
+    def changes(old: str = "") -> set[tuple[str, str]]:
+        return {
+            (change.source, change.change) for change in diff_points(world.site, old, "latest", PlainReporter()).changes
+        }
+
+    first = world.back_up().descriptor.id
+    world.back_up(world.sources("database/shop", "globals/shop"))
+    assert changes() == changes(first) == set()
+    removed = INVOICE.partition(":")[0]
+    for expected in ({(removed, "removed")}, set()):
+        world.back_up([source for source in world.sources() if source.name != removed])
+        world.back_up(world.sources("database/shop", "globals/shop"))
+        assert changes() == expected
+    assert history(world, "invoice") == {INVOICE: ["missing", first]}
+
+
+def test_printed_secret_is_masked(world: EveryKind) -> None:
+    secrets = replace(SECRETS, verbs=LIST_VERBS)
+    metadata = {"name": "login", "namespace": "shop", "annotations": {"last-applied": "c2VjcmV0"}}
+    world.pod.memory.resources.append(secrets)
+    world.pod.memory.add(secrets, {"metadata": metadata, "data": {"password": "c2VjcmV0"}})
+    point = world.back_up(world.sources("manifests")).descriptor.id
+    printed = CliRunner().invoke(app, ["points", "print", point[-6:], "manifests/shop/secret/login"])
+    assert "password: " in printed.stdout
+    assert "c2VjcmV0" not in printed.output
+    for name, code in (("manifests/shop", 2), ("manifests/shop/Secret/typo", 15), ("typo", 15)):
+        assert CliRunner().invoke(app, ["points", "print", "latest", name]).exit_code == code
