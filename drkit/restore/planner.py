@@ -130,6 +130,9 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
     for name, kind in KINDS.items():
         if draft.mode.is_rebuild or name in selected_kinds:
             kind.restorer.plan(draft)
+    if draft.mode is RestoreMode.PARTIAL:
+        for kind in KINDS.values():
+            kind.restorer.complete_partial(draft)
     steps = order_steps(draft)
     if not steps and draft.mode is RestoreMode.DATABASES:
         raise PreflightFailed(

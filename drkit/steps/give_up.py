@@ -30,6 +30,7 @@ from drkit.steps.source import run_isolated
 from drkit.steps.step import StepCall
 from drkit.steps.step_results import GivenUp, StepResult
 
+_BY_OPTION = "given up with --give-up"
 _LAST_TRY_SECONDS = 30.0
 """Replaces ``stall_timeout`` for a step that has hung before, once the user has accepted its loss."""
 _SHARED_FAILURES = (VaultUnreachable, VaultLocked, KubeUnreachable, ClusterBusy)
@@ -54,7 +55,7 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     if step.is_skipped(context):
         return StepResult(skipped=True)
     if step.is_only_for(context.request.give_up, context.plan):
-        return _give_up(call, "given up with --give-up")
+        return _prepare_retry(call, run) if step.prepares_retry else _give_up(call, _BY_OPTION)
     try:
         return run()
     except DrkitError as error:
@@ -66,6 +67,17 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
         if isinstance(error, SourceFailed) and not error.transient:  # exit code 3 is for a restore that has ended
             raise RestoreFailed(error.message, error.hint) from error
         raise
+
+
+def _prepare_retry(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
+    if call.is_retry:  # this step is what the user does not want to wait for
+        return _give_up(call, _BY_OPTION, f"by hand, {call.step.describe()}")
+    try:
+        return run()
+    except DrkitError as error:
+        if process.is_stopping():
+            raise
+        return _give_up(call, error.message, error.hint)
 
 
 def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:

@@ -58,6 +58,9 @@ class Restorer:
     def plan(self, draft: PlanDraft) -> None:
         """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
 
+    def complete_partial(self, draft: PlanDraft) -> None:
+        """Add steps to a restore into a running cluster. Every kind is asked, after the requested ones have planned."""
+
     def source_selector(self, selector: str) -> str:
         """Return what selects the source, for a value of ``--only`` that may select items inside it."""
         return selector

@@ -80,6 +80,8 @@ class Step(Value):
     """Repeat the step in every attempt, because its effect may have been reverted since."""
     is_essential: ClassVar[bool] = True
     """Without this step, ``source`` is not restored."""
+    prepares_retry: ClassVar[bool] = False
+    """A later restore of the step's sources needs what it creates, so it gets one try even with ``--give-up``."""
     retry_options: ClassVar[str] = ""
     """What a later restore of ``source`` needs, to replace what this step has left half done."""
     loads_source: ClassVar[bool] = False

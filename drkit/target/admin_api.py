@@ -104,6 +104,8 @@ class AdminApi:
     def _locate(self) -> ApiHost:
         context, machines = self._context, self._machines
         if not context.plan.mode.is_rebuild:
+            for name, server in machines.rebuilt_earlier().items():
+                return ApiHost(machines.connect(name, server), server.address, KUBECONFIG)
             return find_existing_api_host(context.config, context.plan.target, machines.ssh, context.stack)
         # The SSH host key identifies the machine at an address only without jump host and port forwarding.
         direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}

@@ -18,11 +18,13 @@ from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
-from drkit.common.config.sections import SshConfig
+from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.providers.provider import SSH_PORT, ProvisionedServer
 from drkit.steps.plan_contents import Role
+from drkit.steps.restore_journal import read_history
+from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.step import RestoreContext
 from drkit.steps.step_results import StepResult
 
@@ -103,6 +105,23 @@ class TargetMachines:
         """The machines that are provisioned so far, by name."""
         results = {name: self._context.results.get(server_step_id(name)) for name in self.planned}
         return {name: result for name, result in results.items() if isinstance(result, CreatedServer)}
+
+    def rebuilt_earlier(self) -> dict[str, ProvisionedServer]:
+        """Return the servers that the target's last rebuild created, by node name, the first server first.
+
+        Only its journal has their addresses and host keys. Addresses in the configuration take precedence.
+        """
+        plan, configured = self._context.plan, self._context.target.servers
+        has_addresses = any(isinstance(server, Server) and server.address for server in configured)
+        if has_addresses or not self._creates_servers or plan.request.is_rehearsal:
+            return {}
+        restores = (item for item in read_summaries(journal_paths(plan.target)) if item.plan.cluster == plan.cluster)
+        last = next((item for item in restores if item.plan.machines and not item.destroyed), None)
+        if last is None or last.is_rehearsal or not last.succeeded:
+            return {}
+        history = read_history(last.path)
+        results = (history.results.get(server_step_id(machine.name)) for machine in history.plan.machines)
+        return {result.node.name: result.server for result in results if isinstance(result, CreatedServer)}
 
     def node(self, name: str) -> Node:
         """Return a lazy connection to a machine."""

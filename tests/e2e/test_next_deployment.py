@@ -14,6 +14,7 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.common.values import Ref
+from drkit.sources.k3s.restore.cluster_api import release_workloads, withhold_workloads
 from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.objects.restore import handover_steps
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
@@ -25,6 +26,7 @@ from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement
 from drkit.sources.postgres.restore.cnpg_handover import AwaitDatabaseReplicas, RestoreBootstrap
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
 from drkit.sources.postgres.restore.database_steps import CreatedCluster
+from drkit.steps.plan_contents import DataLocation
 from drkit_lab import packages
 from tests.e2e.test_cluster_restore_steps import DEPLOYMENTS, RESTORE, deployment, step_runner
 from tests.support.kube.manifest_export import Exported
@@ -150,6 +152,19 @@ def test_upgrade_after_a_workload_was_only_suspended(old_cluster: Plane, exporte
         runner.run(ResumeWorkloads())
         runner.run(ReturnFields())
     assert_upgrades(old_cluster, tool)
+
+
+def test_upgrade_after_given_up_sources_were_restored(old_cluster: Plane, exported: Exported) -> None:
+    api, sources = old_cluster.api, ("database/a", "database/b")
+    deploy(old_cluster, "helm", 1)
+    withhold_workloads(api, dict.fromkeys(sources, DataLocation(cluster=Ref("shop", "helm"))), sources)
+    with step_runner(exported, old_cluster) as runner:
+        runner.run(ReturnFields())
+    for source, replicas in (("database/other", 0), ("database/a", 0), ("database/b", 2)):
+        assert release_workloads(api, {source}) == (["Deployment shop/helm"] if replicas else [], [])
+        assert api.get(f"{DEPLOYMENTS}/helm")["spec"]["replicas"] == replicas
+    assert "drkit" not in json.dumps(api.get(f"{DEPLOYMENTS}/helm"))
+    assert_upgrades(old_cluster, "helm")
 
 
 def test_managers_are_the_original_ones_unless_another_has_taken_a_field(

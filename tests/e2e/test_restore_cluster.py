@@ -127,6 +127,25 @@ def test_restore_survives_a_network_partition_during_the_load(lost_cluster: Lost
         assert len(result.json()["attempts"]) == 1
 
 
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_given_up_database_comes_back_with_the_printed_command(lost_cluster: LostCluster, mode: str) -> None:
+    source = f"database/{DATABASE}/docfast"
+    with lost_cluster.spares():
+        result = wait_for_command(lost_cluster.start("--mode", mode, "--old-is-dead", "--give-up", source, "--json"))
+        assert result.status == 3, f"{result.out}\n{result.err}"
+        retries = {item["what"]: item["retry"] for item in result.json()["partial"]}
+        assert {source, "Deployment docfast/docfast"} <= retries.keys()
+        deployments = {obj["metadata"]["name"]: obj for obj in lost_cluster.items("deployments")}
+        assert {name for name, obj in deployments.items() if not obj["spec"]["replicas"]} == {"docfast"}
+        assert [job["spec"]["suspend"] for job in lost_cluster.items("cronjobs")] == [False]
+
+        retried = wait_for_command(lost_cluster.site.start(*shlex.split(retries[source])[1:]))
+        assert retried.status == 0, f"{retried.out}\n{retried.err}"
+        until(lost_cluster.serves_all_documents, 240, 1)
+        assert "drkit.dev/suspended" not in str(lost_cluster.items("deployments,statefulsets,cronjobs"))
+        assert_handed_over(lost_cluster)
+
+
 def test_second_restore_to_the_same_target_is_refused(lost_cluster: LostCluster) -> None:
     with lost_cluster.spares():
         count_before = lost_cluster.count_restores()

@@ -14,13 +14,14 @@ from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
+from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import resume_patch
 from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
 from drkit.steps.plan_contents import DataLocation
 from drkit.steps.request import FROM_BACKUP, RestoreMode
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
-from drkit.steps.step_results import StepResult
+from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.vault.points.archive_reader import stream_archive
 
@@ -60,16 +61,16 @@ class LoadDump(Step):
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
         )
 
-    def run(self, call: StepCall) -> LoadedDump:
+    def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)
         try:
             return self._load_and_compare(call, retry)
         except SourceFailed as error:
             if error.transient or call.context.plan.mode.is_rebuild:
                 raise
-            # A running cluster has its previous data again, and no clients that wait.
+            # A running cluster has its previous data again.
             call.partial(self.source, reason="; ".join(error.message.splitlines()), retry=retry)
-            return LoadedDump()
+            return GivenUp(sources=(self.source,))
 
     def _load_and_compare(self, call: StepCall, retry: str) -> LoadedDump:
         api, entry, plan, source = admin_api(call), self._source_config(call), call.context.plan, call.source
@@ -117,7 +118,7 @@ class LoadDump(Step):
         for plural in _WORKLOADS:
             path = needed[f"{plural}.apps/{name}"] = f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"
             if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
-                api.patch(path, patch)
+                patch_keeping_managers(api, path, workload, patch)
         refusal = refusal_lookup(call.context)
         for label, path in needed.items():
             reason = refusal(f"manifests/{namespace}/{label}")

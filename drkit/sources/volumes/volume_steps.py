@@ -203,6 +203,8 @@ def _connect(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
     machines, target = call.context.shared(TargetMachines), call.context.target
     if machines.planned:
         return next((machines.node(name) for name, node in machines.node_names().items() if node == node_name), None)
+    if server := machines.rebuilt_earlier().get(node_name):
+        return machines.connect(node_name, server)
     members = inventory.merge_members((), NodeView.read_all(admin_api(call)))
     addresses = {member.name: member.address for member in members}
     for host in (*target.servers, *target.agents):

@@ -120,6 +120,15 @@ def test_refused_cluster_is_named_with_its_databases(site: ClusterSite) -> None:
     assert database[2].endswith(", then: drkit restore --to new --only database/shop/db/orders")
 
 
+def test_cluster_of_a_given_up_database_gets_one_try(site: ClusterSite) -> None:
+    _add_refused_cluster(site)
+    load = LoadDatabase(cluster=Ref("shop", "db"), database="orders", source="database/shop/db/orders")
+    for is_retry, reason in ((False, "Cluster shop/db was refused: invalid"), (True, "given up with --give-up")):
+        with restoring(site, steps=(load,), give_up=(load.source,), switch_off=True) as work:
+            work.run(RecreateCluster(cluster=Ref("shop", "db")), is_retry=is_retry)
+        assert [item[:2] for item in work.unrestored] == [(load.source, reason)]
+
+
 @pytest.mark.parametrize("strict", [True, False])
 def test_refused_cluster_stops_a_strict_restore_and_a_switch_off(site: ClusterSite, *, strict: bool) -> None:
     _add_refused_cluster(site)

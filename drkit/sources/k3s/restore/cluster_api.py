@@ -24,13 +24,15 @@ from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.waiting import poll
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
+from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.suspend_workloads import (
     ObjectIdentity,
+    awaited_sources,
     is_deployment_replica_set,
     object_identity,
     resume_patch,
-    suspend_patch,
     unannotate_patch,
+    withhold_patch,
 )
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_without_data
 from drkit.steps.plan_contents import DataLocation
@@ -119,18 +121,39 @@ class RefusedWorkload:
 def withhold_workloads(
     api: KubeApi, locations: Mapping[str, DataLocation], given_up: Collection[str]
 ) -> dict[ObjectIdentity, str]:
-    """Return ``workloads_without_data``, after suspending those that were started for a load."""
+    """Suspend ``workloads_without_data``, also those that were started for a load. Return the reason for each."""
     objects = _list_for_cleanup(api)
-    reasons = workloads_without_data(objects, locations, given_up)
+    awaited = workloads_without_data(objects, locations, given_up)
     for kind in stale_objects.WORKLOADS:
         for workload in objects[kind]:
-            if object_identity(workload) in reasons and (patch := suspend_patch(workload)):
+            if sources := awaited.get(object_identity(workload)):
+                patch = withhold_patch(workload, sources)
                 try:
                     patch_if_exists(api, kind.object_path(*fields.namespaced_name(workload)), patch)
                 except KubeRefused as error:
                     if error.status not in api_errors.DENIALS:
                         raise
-    return reasons
+    return {workload: f"it waits for {', '.join(sorted(sources))}" for workload, sources in awaited.items()}
+
+
+def release_workloads(api: KubeApi, restored: set[str]) -> tuple[list[str], list[RefusedWorkload]]:
+    """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones."""
+    resumed, refused = [], []
+    for kind in stale_objects.WORKLOADS:
+        for workload in _list_objects(api, kind):
+            awaited, is_owned = awaited_sources(workload), is_deployment_replica_set(workload)
+            patch = withhold_patch(workload, awaited - restored) if awaited - restored else resume_patch(workload)
+            patch = unannotate_patch(workload) if is_owned else patch
+            if not patch or awaited.isdisjoint(restored):
+                continue
+            try:
+                patch_keeping_managers(api, kind.object_path(*fields.namespaced_name(workload)), workload, patch)
+            except KubeRefused as error:
+                refused.append(_refused(kind, workload, patch, error.reason))
+            else:
+                if awaited <= restored and not is_owned:
+                    resumed.append(_describe(kind, workload))
+    return resumed, refused
 
 
 def resume_workloads(
@@ -168,10 +191,15 @@ def _resume_once(api: KubeApi, resumed: list[str], withheld: Mapping[ObjectIdent
                     raise
                 reason = error.reason
             if patch and reason is not None:
-                argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
-                command = shlex.join([*argv, json.dumps(patch)])
-                refused.append(RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command))
+                refused.append(_refused(kind, workload, patch, reason))
     return refused
+
+
+def _refused(kind: Resource, workload: Object, patch: Object, reason: str) -> RefusedWorkload:
+    namespace, name = fields.namespaced_name(workload)
+    argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
+    command = shlex.join([*argv, json.dumps(patch)])
+    return RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command)
 
 
 def _describe(kind: Resource, obj: Object) -> str:

@@ -18,6 +18,7 @@ from drkit.sources.k3s.restore.node_steps import (
     JoinCluster,
     LabelNodes,
     MarkMachine,
+    ReleaseWorkloads,
     RemoveStaleObjects,
     RestoreDatastore,
     ResumeWorkloads,
@@ -80,6 +81,13 @@ class NodeRestorer(Restorer):
         started = _start_first_server(draft, datastore, prepared[draft.machines[0]])
         draft.add(RestorePhase.NODES, LabelNodes(), *_join_nodes(draft, datastore, started, prepared))
         draft.add(RestorePhase.RESUME, ResumeWorkloads(rehearsal_expires=draft.request.expires))
+
+    def complete_partial(self, draft: PlanDraft) -> None:
+        request = draft.request
+        in_cluster = (steps for phase, steps in draft.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
+        loads_data = any(step.loads_source for steps in in_cluster for step in steps)
+        if loads_data and not (request.paths or request.namespaces or request.is_rehearsal):
+            draft.add(RestorePhase.RESUME, ReleaseWorkloads())
 
     def node_of(self, source: SourceEntry) -> str:
         return source.name.partition("/")[2]

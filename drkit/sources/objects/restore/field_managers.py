@@ -16,6 +16,7 @@ from typing import Final
 from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
 from drkit.common.errors import KubeRefused
+from drkit.common.waiting import poll
 from drkit.sources.objects.restore.apply import apply_with_retries
 from drkit.sources.objects.restore.apply_object import ApplyRejected
 from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
@@ -36,18 +37,40 @@ def return_fields(api: KubeApi, objects: SpooledObjects) -> Mapping[ObjectEntry,
 
     def patch(entry: ObjectEntry) -> None:
         try:
-            live = get_if_exists(api, entry.path)
-            if live is not None and _is_written_by_drkit(live):
-                # An empty list would leave the managers as they are.
-                managers = restored_managers(objects.load_raw(entry), live) or [{}]
-                version = live["metadata"]["resourceVersion"]
-                api.patch(entry.path, {"metadata": {"managedFields": managers, "resourceVersion": version}})
+            _return_to(objects.load_raw(entry), api, entry.path)
         except KubeRefused as error:
             raise ApplyRejected(error.reason, transient=api_errors.is_transient(error)) from error
         except RecursionError as error:
             raise ApplyRejected("nested too deeply", transient=False) from error
 
     return apply_with_retries(list(_find_written(api, objects.entries)), patch, _STALL_SECONDS, lambda: None).failed
+
+
+def patch_keeping_managers(api: KubeApi, path: str, obj: Object, patch: Object) -> None:
+    """Apply a merge patch to a live object, and leave each field to the manager that has it now."""
+    api.patch(path, patch)
+    if _is_written_by_drkit(obj):  # a rebuild is under way, and ends with return_fields
+        return
+
+    def try_return() -> bool:
+        try:
+            _return_to(obj, api, path)
+        except KubeRefused as error:
+            if not api_errors.is_transient(error):
+                raise
+            return False
+        return True
+
+    poll(try_return, seconds=_STALL_SECONDS)
+
+
+def _return_to(original: Object, api: KubeApi, path: str) -> None:
+    live = get_if_exists(api, path)
+    if live is not None and _is_written_by_drkit(live):
+        # An empty list would leave the managers as they are.
+        managers = restored_managers(original, live) or [{}]
+        version = live["metadata"]["resourceVersion"]
+        api.patch(path, {"metadata": {"managedFields": managers, "resourceVersion": version}})
 
 
 def restored_managers(original: Object, live: Object) -> list[Object]:

@@ -39,6 +39,7 @@ class AwaitWorkloadReplicas(Step):
     """Names each workload that had several ready pods, and has fewer now."""
 
     action = "replicas"
+    is_essential = False
     title = "wait until the workloads have as many ready pods as before"
     category = StepCategory.VERIFICATION
 

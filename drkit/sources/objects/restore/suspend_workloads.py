@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import json
+from collections.abc import Iterable
 from typing import Any, Final
 
 from drkit.cluster.kube import fields
@@ -64,6 +65,19 @@ def resume_patch(obj: Object) -> Object | None:
     drop_map = saved["annotations"] == _ABSENT and len(obj["metadata"]["annotations"]) == 1
     metadata = {"annotations": None if drop_map else {SUSPENDED_ANNOTATION: None}}
     return {"metadata": metadata, "spec": _resumed_spec(obj, saved)}
+
+
+def withhold_patch(obj: Object, sources: Iterable[str]) -> Object:
+    """Return the patch that suspends an object until a later restore has loaded the sources."""
+    state = {**(_saved_state(suspend(obj)) or {}), "awaits": sorted(sources)}
+    annotations = {SUSPENDED_ANNOTATION: json.dumps(state, sort_keys=True)}
+    return {"metadata": {"annotations": annotations}, "spec": _suspended_spec(obj)}
+
+
+def awaited_sources(obj: Object) -> set[str]:
+    """Return the sources that ``withhold_patch`` has recorded."""
+    sources = fields.at(_saved_state(obj), "awaits")
+    return set(map(str, sources)) if isinstance(sources, list) else set()
 
 
 def suspend(obj: Object) -> Object:

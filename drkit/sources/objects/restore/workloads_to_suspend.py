@@ -66,8 +66,8 @@ def workloads_to_suspend(
 
 def workloads_without_data(
     objects: Mapping[Resource, Sequence[Object]], locations: Mapping[str, DataLocation], given_up: Collection[str]
-) -> dict[ObjectIdentity, str]:
-    """Return the workloads that stay suspended at the end of a restore, each with the reason.
+) -> dict[ObjectIdentity, set[str]]:
+    """Return the workloads that stay suspended at the end of a restore, each with the sources that it awaits.
 
     Args:
         locations: those of all planned sources, by name.
@@ -79,13 +79,15 @@ def workloads_without_data(
     ]
     workloads = [obj for obj in workloads if not is_deployment_replica_set(obj)]
     restored = [location for source, location in locations.items() if source not in given_up]
-    reasons: dict[ObjectIdentity, str] = {}
-    for source in sorted(locations.keys() & given_up):
-        reasons |= dict.fromkeys(_find_users(workloads, by_kind, locations[source], restored), f"it uses {source}")
-    for obj in workloads if reasons else ():
+    awaited: dict[ObjectIdentity, set[str]] = {}
+    for source in locations.keys() & given_up:
+        for user in _find_users(workloads, by_kind, locations[source], restored):
+            awaited.setdefault(user, set()).add(source)
+    in_use = set[str]().union(*awaited.values())
+    for obj in workloads if in_use else ():
         if any(matches_name(container.get("image"), GITOPS_CONTROLLERS) for container in list_containers(obj)):
-            reasons[object_identity(obj)] = "it would start the workloads whose data is missing"
-    return reasons
+            awaited[object_identity(obj)] = in_use
+    return awaited
 
 
 def _find_users(

@@ -59,7 +59,7 @@ def create_or_clone(api: KubeClient, call: StepCall, cluster: Ref, replacement: 
     """Create the Cluster, from recovered files if the step's source has any. Return whether it is a clone."""
     restore_id = call.context.restore_id
     physical = GlobalsDetails.of(call.source).physical if call.step.source else None
-    if not physical:
+    if not physical or call.step.is_only_for(call.context.request.give_up, call.context.plan):
         cnpg_recreate.create_cluster(api, cluster, restore_id, replacement)
         return False
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)

@@ -32,6 +32,7 @@ class RecreateCluster(Step):
 
     action = "postgres"
     title = "recreate the CloudNativePG cluster and wait for its primary"
+    prepares_retry = True
 
     cluster: Ref
 
