@@ -70,7 +70,12 @@ class SourceReader:
         return head.getvalue()
 
     def note_size(self, size: int) -> None:
-        """Record how many bytes of the source have been read."""
+        """Record how many bytes of the source have been read. Raise ``SourceFailed`` if they are too many."""
+        if size > self._config.max_source_gb * 1e9:
+            raise SourceFailed(
+                f"stopped after {self._config.max_source_gb:g} GB",
+                "if the source really is that large, raise max_source_gb in drkit.yaml",
+            )
         self.watchdog.note_progress(max(0, size - self._size))
         self._size = size
 

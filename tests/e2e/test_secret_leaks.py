@@ -256,7 +256,7 @@ def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, u
     detector.run("check", expect=3)
     broken = owner.secrets["a password in an address that is none"]
     (owner.site.path / "from.dsn").write_text(f"postgresql://{user}:{broken}@[::1/{database}")
-    detector.run("backup", "databases", "--json", expect=4)
+    detector.run("backup", "databases", "--json", expect=3)
     owner.set_source_dsn(database, user, owner.secrets["the database's password"])
     owner.set_passphrase(owner.secrets["a wrong passphrase"])
     detector.run("backup", "databases", expect=12)

@@ -78,3 +78,26 @@ def test_all_commands_name_an_emptied_table(site: Site, database: Callable[..., 
     assert f"--take database/shop={good}" in site.run("restore", "--to", "spare", expect=16).err
     site.run("restore", "--to", "spare", "--take", f"database/shop={good}")
     assert count(site, spare["shop"]) == 100
+
+
+def test_missing_secret_fails_only_its_database(
+    site: Site, database: Callable[..., str], spare: dict[str, str]
+) -> None:
+    site.write({"blog": database(ROWS), "shop": database(ROWS)}, targets=spare)
+    site.run("backup")
+    secret = site.path / "from-0.dsn"
+    hidden = secret.rename(site.path / "hidden")
+    assert "databases.blog.dsn" in site.run("backup", expect=3).err
+    assert {source["name"] for source in site.points()[0]["sources"] if source["status"] != "ok"} == {"database/blog"}
+    assert "may still be read-only" in site.run("backup", "--reopen", expect=3).err
+    hidden.rename(secret)
+    site.run("backup")
+    site.run("restore", "--to", "spare")
+    assert [count(site, name) for name in spare.values()] == [100, 100]
+
+
+def test_oversized_source_fails_alone(site: Site, database: Callable[..., str]) -> None:
+    large = database("create table item as select repeat('x', 100000) from generate_series(1, 1000)")
+    site.write({"blog": large, "shop": database(ROWS)}, extra_yaml="max_source_gb: 0.01")
+    assert "database/blog: stopped after 0.01 GB" in site.run("backup", expect=3).err
+    site.run("extract", "--only", "database/shop", "--into", "out")

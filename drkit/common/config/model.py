@@ -66,6 +66,8 @@ class Config(Model):
     shrinkage: ShrinkageSettings = ShrinkageSettings()
     stall_timeout: Annotated[Seconds, Field(gt=0)] = 900.0
     """How long one source may make no progress before it fails. A load gets this time again for each 100 MB."""
+    max_source_gb: Annotated[float, Field(gt=0)] = 2000.0
+    """The backup of a source fails once it has sent this many gigabytes, so that an endless one holds up no other."""
     staging: Path | None = None
     """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()

@@ -15,13 +15,13 @@ from drkit.cluster.sql.sql_session import indicates_server_loss
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
-from drkit.common.errors import SourceFailed, SourceInterrupted
+from drkit.common.errors import ConfigurationError, SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import dump, roles, system_catalog
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.details import GlobalsDetails
-from drkit.steps.source import Source, SourceStream
+from drkit.steps.source import Source, SourceStream, UnavailableSource
 
 
 @contextmanager
@@ -139,9 +139,21 @@ class GlobalsSource:
 
 
 def dsn_sources(config: Config) -> list[Source]:
-    """Return the databases that have a connection string, and the roles of their servers."""
+    """Return the databases that have a connection string, and the roles of their servers.
+
+    Raises:
+        ConfigurationError: no connection string can be read, and there is nothing else to back up.
+    """
     reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
-    entries = [(entry, read_dsn(entry, "databases")) for entry in config.databases if isinstance(entry, DsnDatabase)]
+    entries, unavailable = [], []
+    for entry in (entry for entry in config.databases if isinstance(entry, DsnDatabase)):
+        try:
+            entries.append((entry, read_dsn(entry, "databases")))
+        except ConfigurationError as error:
+            failure = SourceFailed(error.message, error.hint)
+            unavailable.append(UnavailableSource(f"database/{entry.name}", failure, tuple(entry.vaults)))
+    if unavailable and not (entries or config.cluster.kubeconfig or config.cluster.servers):
+        raise ConfigurationError("\n".join(source.error.message for source in unavailable), unavailable[0].error.hint)
     databases = [
         DatabaseSource(
             f"database/{entry.name}",
@@ -155,7 +167,7 @@ def dsn_sources(config: Config) -> list[Source]:
         )
         for entry, dsn in entries
     ]
-    return [*databases, *_globals_sources(databases)]
+    return [*unavailable, *databases, *_globals_sources(databases)]
 
 
 def read_dsn(database: DsnDatabase, section: str) -> Dsn:

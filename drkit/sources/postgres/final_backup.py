@@ -19,7 +19,7 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.postgres.dsn_databases import DatabaseSource
 from drkit.sources.postgres.system_catalog import FINAL_SETTINGS, READ_ONLY
-from drkit.steps.source import Source
+from drkit.steps.source import Source, UnavailableSource
 
 _Database = DatabaseSource | CnpgDatabaseSource
 
@@ -46,7 +46,7 @@ _DISCONNECT_SECONDS = 60.0
 def read_only(sources: Sequence[Source]) -> Iterator[None]:
     """Make the databases read-only. They stay so if the block succeeds and no client has written during it."""
     for unreachable in sources:
-        if isinstance(unreachable, FailedSource):
+        if isinstance(unreachable, FailedSource | UnavailableSource):
             raise unreachable.error
     databases = _databases(sources)
     with _reopened_on_failure() as switched:
@@ -100,7 +100,7 @@ def _alter(database: str, role: str) -> str:
 def reopen(sources: Sequence[Source]) -> list[str]:
     """Revert ``read_only``, and return the sources that were read-only."""
     reopened = []
-    failures = [source.error.message for source in sources if isinstance(source, FailedSource)]
+    failures = [source.error.message for source in sources if isinstance(source, FailedSource | UnavailableSource)]
     for source in _databases(sources):
         try:
             with _session(source) as session:
