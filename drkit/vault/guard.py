@@ -135,6 +135,17 @@ def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> 
     remote_class.__exit__ = leave
 
 
+def _use_reserved_space(repository_class: Any) -> None:
+    """Let pruning use ``additional_free_space``, which is kept for it. Borg would refuse that commit too."""
+    original = repository_class.check_free_space
+
+    def check_free_space(repository: Any) -> None:
+        repository.additional_free_space = 0
+        original(repository)
+
+    repository_class.check_free_space = check_free_space
+
+
 def _is_unwritable(error: Exception) -> bool:
     return bool(_NOT_WRITABLE.search(str(getattr(error, "exception_full", error))))
 
@@ -183,6 +194,8 @@ def main() -> None:
         _read_without_lock_if_unwritable(remote.RemoteRepository)
     elif sys.argv[1] in {"create", "import-tar"}:
         _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
+    elif sys.argv[1] in {"delete", "compact"}:
+        _use_reserved_space(repository.Repository)
     with suppress(OSError):
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
     archiver.main()

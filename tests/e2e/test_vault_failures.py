@@ -336,3 +336,14 @@ class Shifted(_datetime):
         return cls.fromtimestamp(time.time(), tz)
 datetime.datetime = Shifted
 """
+
+
+def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}")
+    site.run("backup")
+    newest = site.run("backup", "--json").json()["id"]
+    site.run("verify", "latest")
+    site.borg("config", str(site.path / "vault"), "additional_free_space", "1000T")
+    assert "is full" in site.run("backup", expect=3).err
+    site.run("prune")
+    assert [point["id"] for point in site.points()] == [newest]
