@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, LossNotAccepted, NoSuchPoint, PreflightFailed, VaultLocked
 from drkit.common.findings import Finding, Severity
+from drkit.providers.factory import create_provider
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_first_plan
 from drkit.restore.previous_restores import find_conflicting, read_previous
@@ -62,6 +63,20 @@ def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False, 
         if plan.machines:
             desired_resources(context)
     return result
+
+
+def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
+    """Return the further refusals that take the target's secrets, which a machine that only backs up may not have."""
+    result = PlanAssessment()
+    with ExitStack() as stack, result.collecting():
+        context = backups.context(plan, stack, restore_id="plan")
+        for step_class in step_classes(plan):
+            if step_class.previews_preflight:
+                with result.collecting():
+                    step_class.preflight(context)
+        if plan.machines:
+            create_provider(backups.config, plan.target, backups.reporter)
+    return result.refusals
 
 
 def assess_targets(backups: Backups) -> list[Finding]:

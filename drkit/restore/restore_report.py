@@ -24,7 +24,7 @@ _COMPLETED = frozenset({RunStatus.DONE, RunStatus.PARTIAL})
 
 
 class PlanPreview(RestorePlan):
-    """A plan, and the reasons to refuse it that are known without contacting the target."""
+    """A plan, and the reasons to refuse it that are known without contacting the target's servers."""
 
     refusals: tuple[Finding, ...] = ()
 

@@ -6,7 +6,7 @@ from drkit.common.config.model import Config
 from drkit.common.errors import LossNotAccepted, PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
-from drkit.restore.assess_plan import assess_plan
+from drkit.restore.assess_plan import assess_plan, probe_target
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.open_backups import Backups, open_backups
@@ -60,7 +60,7 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
-    """Return what ``restore`` would do, without contacting the target."""
+    """Return what ``restore`` would do. Of the target, only its databases are contacted."""
     check_restore_request(site.config, request)
     backups = open_backups(site, request, reporter)
     return _preview(backups, build_first_plan(backups, request))
@@ -77,8 +77,10 @@ def preview_resume(site: Site, request: RestoreRequest, reporter: Reporter) -> P
 def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> PlanPreview:
     check_given_up(plan)
     assessment = assess_plan(backups, plan, resuming=resuming)
+    errors = [*assessment.refusals, *(() if resuming else probe_target(backups, plan))]
+    refusals = {error.message: Finding.from_error(error) for error in errors}
     plan = plan.replace(warnings=(*plan.warnings, *plan.risks, *assessment.recoveries), risks=())
-    return PlanPreview(**dict(plan), refusals=tuple(map(Finding.from_error, assessment.refusals)))
+    return PlanPreview(**dict(plan), refusals=tuple(refusals.values()))
 
 
 def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSummary, RestorePlan]:

@@ -78,6 +78,8 @@ class Step(Value):
     limit: ClassVar[ConcurrencyLimit | None] = None
     always_run: ClassVar[bool] = False
     """Repeat the step in every attempt, because its effect may have been reverted since."""
+    previews_preflight: ClassVar[bool] = False
+    """``--plan`` runs ``preflight`` too."""
     is_essential: ClassVar[bool] = True
     """Without this step, ``source`` is not restored."""
     prepares_retry: ClassVar[bool] = False

@@ -37,7 +37,7 @@ def test_databases_are_restored_without_a_server(
 def test_an_owner_is_not_warned_of_their_own_code(
     site: Site, postgres: LabPostgres, database: Callable[..., str]
 ) -> None:
-    roles = "create role sole_owner login password 'secret'; create role mere_reader;"
+    roles = "create role sole_owner login createdb password 'secret'; create role mere_reader;"
     name = database(
         f"{roles} create table item (); alter table item owner to sole_owner; grant select on item to mere_reader"
     )

@@ -78,6 +78,7 @@ def test_all_commands_name_an_emptied_table(site: Site, database: Callable[..., 
     assert f"--take database/shop={good}" in site.run("restore", "--to", "spare", expect=16).err
     site.run("restore", "--to", "spare", "--take", f"database/shop={good}")
     assert count(site, spare["shop"]) == 100
+    assert "is not empty" in site.run("restore", "--to", "spare", "--point", good, "--plan", expect=16).out
 
 
 def test_missing_secret_fails_only_its_database(

@@ -152,6 +152,16 @@ def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
         yield RestoreCli(directory)
 
 
+@pytest.fixture(autouse=True)
+def token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HCLOUD_TOKEN", "t" * 64)
+
+
+def test_plan_names_a_missing_token(cli: RestoreCli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HCLOUD_TOKEN")
+    assert "HCLOUD_TOKEN is not set" in cli.plan("--to", "new-cluster")["refusals"][-1]["message"]
+
+
 def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster")
     assert plan["mode"] == "etcd"
@@ -180,7 +190,9 @@ def test_plan_that_would_be_refused_is_not_ready_at_both_ends(cli: RestoreCli) -
     assert "ssh.key" in refusal["message"]
     with interrupted_restore(cli, "new-cluster"):
         assert "continue it with --resume" in cli.run("--to", "new-cluster", "--plan", expect=16).stdout
-    assert "NOT READY" not in cli.run("--to", "spare", "--only", "databases/docfast", "--plan").stdout
+    (refusal,) = cli.plan("--to", "spare", "--only", "databases/docfast")["refusals"]
+    assert "SPARE_DSN is not set" in refusal["message"]
+    assert "NOT READY" not in cli.run("--to", "hosts", "--only", "databases/docfast", "--plan").stdout
 
 
 def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_path: Path) -> None:

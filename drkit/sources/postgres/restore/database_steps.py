@@ -149,6 +149,7 @@ class LoadDatabase(DatabaseStep):
     action = "load"
     title = "load the dump into the staging database, or into the empty one"
     loads_source = True
+    previews_preflight = True
 
     def data_location(self, context: RestoreContext) -> DataLocation:
         if self.cluster:
