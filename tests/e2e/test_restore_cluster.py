@@ -13,6 +13,7 @@ import pytest
 from docker import DockerClient
 
 from drkit_lab.postgres import LabPostgres
+from drkit_lab.workload.artifacts import SITES, SampleSite
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import CLUSTER, DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
 from tests.support.site import Site
@@ -127,20 +128,27 @@ def test_restore_survives_a_network_partition_during_the_load(lost_cluster: Lost
         assert len(result.json()["attempts"]) == 1
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_given_up_database_comes_back_with_the_printed_command(lost_cluster: LostCluster, mode: str) -> None:
-    source = f"database/{DATABASE}/docfast"
-    with lost_cluster.spares():
-        result = wait_for_command(lost_cluster.start("--mode", mode, "--old-is-dead", "--give-up", source, "--json"))
-        assert result.status == 3, f"{result.out}\n{result.err}"
-        retries = {item["what"]: item["retry"] for item in result.json()["partial"]}
-        assert {source, "Deployment docfast/docfast"} <= retries.keys()
-        deployments = {obj["metadata"]["name"]: obj for obj in lost_cluster.items("deployments")}
-        assert {name for name, obj in deployments.items() if not obj["spec"]["replicas"]} == {"docfast"}
-        assert [job["spec"]["suspend"] for job in lost_cluster.items("cronjobs")] == [False]
+@pytest.mark.parametrize(("mode", "sites"), [("etcd", SITES[1:]), ("manifests", SITES)], ids=["one", "all"])
+def test_given_up_databases_come_back_with_the_printed_commands(
+    lost_cluster: LostCluster, mode: str, sites: tuple[SampleSite, ...]
+) -> None:
+    def suspended() -> set[str]:
+        return {obj["metadata"]["name"] for obj in lost_cluster.items("deployments") if not obj["spec"]["replicas"]}
 
-        retried = wait_for_command(lost_cluster.site.start(*shlex.split(retries[source])[1:]))
-        assert retried.status == 0, f"{retried.out}\n{retried.err}"
+    sources = [f"database/{DATABASE}/{site.database}" for site in sites]
+    with lost_cluster.spares():
+        options = (f"--give-up={source}" for source in sources)
+        result = wait_for_command(lost_cluster.start("--mode", mode, "--old-is-dead", "--json", *options))
+        assert result.status == 3, f"{result.out}\n{result.err}"
+        assert suspended() == {site.name for site in sites}
+        if SITES[0] not in sites:
+            until(lost_cluster.serves_all_documents, 240, 1)
+
+        retries = {item["what"]: item["retry"] for item in result.json()["partial"]}
+        for source in sources:
+            retried = wait_for_command(lost_cluster.site.start(*shlex.split(retries[source])[1:]))
+            assert retried.status == 0, f"{retried.out}\n{retried.err}"
+        assert suspended() == set()
         until(lost_cluster.serves_all_documents, 240, 1)
         assert "drkit.dev/suspended" not in str(lost_cluster.items("deployments,statefulsets,cronjobs"))
         assert_handed_over(lost_cluster)
