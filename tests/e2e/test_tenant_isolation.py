@@ -93,7 +93,11 @@ def test_missing_secret_fails_only_its_database(
     assert "may still be read-only" in site.run("backup", "--reopen", expect=3).err
     hidden.rename(secret)
     site.run("backup")
-    site.run("restore", "--to", "spare")
+    (site.path / "to-0.dsn").rename(hidden)
+    assert "databases.blog.dsn" in site.run("restore", "--to", "spare", expect=4).err
+    (item,) = site.run("restore", "--to", "spare", "--give-up=database/blog", "--json", expect=3).json()["partial"]
+    hidden.rename(site.path / "to-0.dsn")
+    site.run(*item["retry"].split()[1:])
     assert [count(site, name) for name in spare.values()] == [100, 100]
 
 

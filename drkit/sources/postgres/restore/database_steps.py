@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
-from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
@@ -154,8 +154,8 @@ class LoadDatabase(DatabaseStep):
     def data_location(self, context: RestoreContext) -> DataLocation:
         if self.cluster:
             return DataLocation(cluster=self.cluster, database=self.database)
-        external = context.shared(_external_databases)[self.database]
-        return DataLocation(hosts=_remote_hosts([external]), database=external.database)
+        external = context.shared(_external_databases).get(self.database)
+        return DataLocation(hosts=_remote_hosts([external]), database=external.database) if external else DataLocation()
 
     @classmethod
     def check(cls, context: RestoreContext) -> None:
@@ -173,12 +173,12 @@ class LoadDatabase(DatabaseStep):
             step.source for step in context.plan.steps if step.id in context.started and step.id not in context.results
         }
         expendable = {*context.request.give_up, *context.given_up, *(tried if context.request.accept_failures else ())}
+        loads = [load for load in loads if load.source not in expendable]
         if missing := sorted({load.database for load in loads} - destinations.keys()):
             raise PreflightFailed(
                 f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
                 f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
             )
-        loads = [load for load in loads if load.source not in expendable]
         for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
             if load.id not in context.results:
                 source = context.sources[load.source]
@@ -305,10 +305,18 @@ def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
 def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
     section, session = f"targets.{context.plan.target}.databases", application_name(context.restore_id)
     bin_dirs = tuple(context.config.postgresql.bin_dirs)
-    return {
-        entry.name: NetworkDatabase(replace(read_dsn(entry, section), application=session), None, bin_dirs)
-        for entry in context.target.databases
-    }
+    plan, databases = context.plan, {}
+    needed = {load.database for load in planned_loads(plan, None) if load.source not in plan.request.give_up}
+    for entry in context.target.databases:
+        try:
+            dsn = read_dsn(entry, section)
+        except ConfigurationError:
+            # A rebuild needs every host to find its clients, and roles without databases go to every server.
+            if entry.name in needed or plan.mode.is_rebuild or not plan.steps_of(LoadDatabase):
+                raise
+        else:
+            databases[entry.name] = NetworkDatabase(replace(dsn, application=session), None, bin_dirs)
+    return databases
 
 
 def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> None:
