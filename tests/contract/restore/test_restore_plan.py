@@ -167,7 +167,7 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert plan["mode"] == "etcd"
     ids = [step["id"] for step in plan["steps"]]
     assert ids[0] == "network"
-    assert ids[-1] == "dns"
+    assert ids[-4:] == ["dns", "field-managers", "replicas", "database-replicas"]
     assert "load postgres/main-db/docfast" in ids
     assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES} | {"manifests"}
     assert all(entry["age"] >= 0 for entry in plan["sources"])
@@ -213,7 +213,7 @@ def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "roles", "create"]
     plan = cli.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
-    assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
+    assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners", "field-managers"]
     assert plan["steps"][1]["title"] == "apply docfast/Deployment/web"
 
 
