@@ -21,6 +21,7 @@ from typing import Any, cast
 
 import pytest
 
+from drkit.backup import store_sources
 from drkit.backup.backup_run import BackupReport, BackupRequest, backup
 from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
@@ -219,6 +220,7 @@ def open_history(parent: Path) -> Iterator[ServerHistory]:
             patch.setenv(f"XDG_{name}_HOME", str(directory / name.lower()))
         patch.setattr(replication, "HEARTBEAT_SECONDS", 0.05)
         patch.setattr(wal_archiver, "_POLL_SECONDS", 0.02)
+        patch.setattr(store_sources, "RETRY_DELAYS", ())  # a dropped database does not come back
         patch.setattr(sandbox_command, "find_sandbox", _find_sandbox)
         history = ServerHistory(directory)
         for host in (PRIMARY, OLD_PRIMARY):
