@@ -26,7 +26,7 @@ def require_past_time(at: datetime | None, catalog: Catalog, now: datetime) -> N
     offset = now.astimezone().isoformat()[-6:]
     raise PreflightFailed(
         f"--at {format_timestamp(at)} is in the future; it is {format_timestamp(now)} now",
-        f"a time without a zone is UTC: append yours (this machine has {offset}); for the newest state, omit --at",
+        f"a time without a zone is in this machine's zone ({offset}); for the newest state, omit --at",
     )
 
 
