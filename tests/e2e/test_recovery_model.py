@@ -21,6 +21,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed
 from drkit.sources.postgres.wal import wal_archiver, wal_spool
+from drkit.sources.postgres.wal.wal_marks import UNLISTED
+from drkit.sources.postgres.wal.wal_spool import audit_with_spools
 from tests.support.postgres.server_history import OLD_PRIMARY, offered_times, open_history, shop_files
 
 __all__ = ["shop_files"]
@@ -247,8 +249,13 @@ class RecoveryModel(RuleBasedStateMachine):
     def check_offer(self, source: str, time: datetime) -> None:
         """Accept the state before or after the step in which the time lies."""
         count = sum(moment.time <= time for moment in self.moments)
-        right = [rows for moment in self.moments[max(0, count - 1) : count + 1] for rows in moment.right_rows(source)]
-        with suppress(*() if right else (NoSuchPoint,)):
+        states = [moment.right_rows(source) for moment in self.moments[max(0, count - 1) : count + 1]]
+        right = [rows for state in states for rows in state]
+        with audit_with_spools(self.history.archive, time) as listing:
+            marks = [mark for record in listing.records for mark in record.marks if mark.time == time]
+        # Until the next batch, drkit does not know the name of a new database, and so not which one is missing.
+        may_be_absent = not right or (not all(states) and any(UNLISTED in mark.databases for mark in marks))
+        with suppress(*(NoSuchPoint,) if may_be_absent else ()):
             assert tuple(self.history.restored(time, source)) in right, (source, time)
 
     def teardown(self) -> None:

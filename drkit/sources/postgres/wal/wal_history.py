@@ -329,7 +329,10 @@ def predict_absence(
 def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: DumpChoice | None) -> DrkitError:
     """Return the loss for a database that the recovered server does not have."""
     if existed is None:
-        return refuse_fallback(source, NoSuchPoint(f"the database did not exist at {format_timestamp(time)}"), dump)
+        hint = "if it was created later, or existed only between two batches, choose such a time (--at)"
+        return refuse_fallback(
+            source, NoSuchPoint(f"the database did not exist at {format_timestamp(time)}", hint), dump
+        )
     return NoSuchPoint(
         f"{source} was dropped: the database no longer existed at {format_timestamp(time)}",
         f"for its last state: {_at(existed)}, or add --accept-data-loss",
