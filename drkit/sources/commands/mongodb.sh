@@ -25,7 +25,8 @@ log_in() {
     first_program mongodump >/dev/null
     scratch
     address=127.0.0.1:$(first_port "$(option port)" "$MONGODB_PORT_NUMBER" 27017)
-    [ -z "$scratch_socket" ] || address=$(printf %s "$scratch_socket" | sed 's|%|%25|g;s|/|%2F|g;s| |%20|g')
+    # The driver converts an address to lower case, also a socket's path.
+    [ -z "$scratch_socket" ] || { cd "${scratch_socket%/*}" && address=.%2F${scratch_socket##*/}; }
     find_account || login_failed "and no password"
 }
 
