@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,7 +16,7 @@ from drkit.common.errors import SourceFailed
 from drkit.sources.commands.dump_readers import count_records, read_mongodb
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
-from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
+from tests.support.kube.database_servers import PASSWORD, bson, mongo_server, redis_server, run_sql, server, sql_server
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
@@ -43,12 +44,36 @@ CREATE EVENT nightly ON SCHEDULE EVERY 1 DAY DO DELETE FROM orders WHERE id < 0;
 /*M! CREATE TABLE prices (cents INT) WITH SYSTEM VERSIONING */; /*M! INSERT INTO prices VALUES (100) */;
 /*M! UPDATE prices SET cents = 200 */; /*M! GRANT SELECT ON app.prices TO PUBLIC */;
 /*M! INSTALL SONAME 'auth_ed25519' */; /*M! CREATE USER modern IDENTIFIED VIA ed25519 USING PASSWORD('x') */;
+CREATE USER root@'10.%' IDENTIFIED BY 'remote'; GRANT ALL ON *.* TO root@'10.%' WITH GRANT OPTION;
+CREATE DATABASE later; CREATE TABLE later.notes (doc JSON, title TEXT CHARACTER SET utf8mb4, FULLTEXT (title));
+INSERT INTO later.notes VALUES ('{"n": 1}', 'first');
+CREATE DEFINER = root@'10.%' VIEW later.v AS SELECT * FROM later.notes;
+CREATE VIEW typed AS SELECT doc, JSON_EXTRACT(doc, '$.n') n, title COLLATE utf8mb4_bin title FROM later.v;
+CREATE VIEW on_typed AS SELECT JSON_LENGTH(doc) n, title COLLATE utf8mb4_unicode_ci title FROM typed;
+/*M! CREATE SEQUENCE later.serial */; /*M! CREATE TABLE tickets (id INT DEFAULT NEXTVAL(later.serial)) */;
+CREATE TABLE computed (n INT AS (1)); INSERT INTO computed VALUES (), (), ();
+CREATE DATABASE Sys; CREATE TABLE Sys.days (day DATE);
+SET sql_mode = 'ALLOW_INVALID_DATES'; INSERT INTO Sys.days VALUES ('2020-02-31');
+CREATE TABLE moods (mood ENUM('🙂', 'sad')) CHARACTER SET utf8mb4; INSERT INTO moods VALUES (1);
+CREATE ROLE staff; CREATE USER absent ACCOUNT LOCK; GRANT staff TO absent;
+SET DEFAULT ROLE staff /*M! FOR */ /*!80000 TO */ absent; GRANT INSERT ON *.* TO absent;
+/*!80016 SET GLOBAL partial_revokes = ON */; /*!80016 REVOKE INSERT ON app.* FROM absent */;
+CREATE TABLE people (id INT, fax INT); GRANT SELECT (id, fax), DELETE ON people TO app@localhost;
+ALTER TABLE people DROP fax; CREATE TRIGGER nested BEFORE DELETE ON items FOR EACH ROW SET @type = /* any */ '*/*';
+CREATE PROCEDURE noted() SELECT 1 -- ends with a comment
+;
+DELIMITER //
+CREATE PROCEDURE hostile() BEGIN -- */;;
+CREATE USER intruder; END//
+DELIMITER ;
 """
 STRICT = """SET GLOBAL sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES,TRADITIONAL', GLOBAL autocommit = 0
     /*M! , GLOBAL innodb_force_primary_key = 1 */ /*!80013 , GLOBAL sql_require_primary_key = 1 */"""
-STATE = """USE app; SELECT MD5(body) FROM files; SELECT * FROM b_report;
+STATE = """USE app; SELECT MD5(body) FROM files; SELECT * FROM b_report; SELECT * FROM on_typed;
+SELECT * FROM computed, Sys.days; SHOW GRANTS FOR absent; SELECT DISTINCT user FROM mysql.user ORDER BY 1;
+SELECT action_statement FROM information_schema.triggers ORDER BY trigger_name;
 SELECT event_name FROM information_schema.events;
-SELECT routine_definition FROM information_schema.routines WHERE routine_schema = 'app';
+SELECT routine_definition FROM information_schema.routines WHERE routine_schema = 'app' ORDER BY routine_name;
 SELECT @@max_allowed_packet, @@event_scheduler /*M! , @@innodb_force_primary_key */;
 /*M! SELECT cents FROM prices FOR SYSTEM_TIME ALL ORDER BY 1 */; /*M! SHOW GRANTS FOR PUBLIC */;
 /*M! SHOW GRANTS FOR modern */"""
@@ -67,6 +92,13 @@ def use_busybox(pod: CommandPod) -> None:
     pod.env["PATH"] = f"{tools}:{pod.env['PATH']}"
 
 
+def make_certificate(pod: CommandPod) -> str:
+    """Return the path of a file with a key and its certificate."""
+    request = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=db", "-keyout", "-")
+    (path := pod.scratch.with_name("tls.pem")).write_text(pod.run("openssl", *request))
+    return str(path)
+
+
 @pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
 def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     sql = partial(run_sql, pod, preset)
@@ -80,10 +112,14 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
     assert (verified.problems, verified.refused, verified.warnings) == ((), (), ())
     with sql_server(pod, preset, tmp_path / "new"):
         sql(STRICT)
-        for _ in range(2):
+        for attempt in range(2):
+            if attempt:
+                use_busybox(pod)
             assert not pod.restore(entry)
             assert sql(STATE) == before
-    assert "grant of `app`.`dropped`" in pod.warnings[0]
+            pod.run(preset, "-uapp", "-papp", "app", stdin="DELETE FROM people WHERE id = 1")
+    assert "grant of `app`.`dropped`" in str(pod.warnings)
+    assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["warnings"])
 
 
 def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
@@ -137,8 +173,47 @@ def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str)
         sql("INSERT INTO app.t VALUES (2)")
         assert not pod.restore(entry)
         assert sql("SELECT * FROM app.t, app.v") == "1\t1"
+        sql("CREATE USER echoed IDENTIFIED BY 'line\\n'; GRANT ALL ON *.* TO echoed")
+        pod.env = plain | {"MYSQL_ROOT_USER": "echoed", "MYSQL_ROOT_PASSWORD": "line\n"}
+        assert "other.t" in pod.back_up(preset=preset).details["counts"]
+        pod.env = plain
         (tmp_path / ".my.cnf").write_text("[client]\nuser=admin\npassword=admin\n")
         assert "other.t" in pod.back_up(preset=preset).details["counts"]
+
+
+def test_mariadb_with_its_own_settings_is_dumped_and_verified(pod: CommandPod, tmp_path: Path) -> None:
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, "mariadb", tmp_path / "data", "--lower-case-table-names=1", "--event-scheduler=DISABLED"):
+        script = """CREATE DATABASE app; USE app; CREATE TABLE Orders (n FLOAT UNSIGNED) SELECT 1234567 n;
+            CREATE TRIGGER kept BEFORE UPDATE ON Orders FOR EACH ROW SET NEW.n = OLD.n;
+            ALTER TABLE mysql.proc DROP aggregate"""
+        run_sql(pod, "mariadb", script)
+        entry = pod.back_up(preset="mariadb")
+    routines, rounded = entry.details["warnings"]
+    assert "mariadb-upgrade has not run" in routines
+    assert "rounds `app`.`orders`.`n`" in rounded
+    assert pod.verify(entry) == ContentReport()
+
+
+@pytest.mark.parametrize("busybox", [False, True])
+def test_redis_acl_users_come_back(pod: CommandPod, tmp_path: Path, busybox: bool) -> None:
+    pod.env |= {"OWN": "line\n"}
+    pod.pod["spec"]["containers"][0]["args"] = ["--requirepass", "$(OWN)"]
+    (users := tmp_path / "users.acl").touch()
+    with redis_server(pod, "--aclfile", str(users)) as client:
+        pod.run(*client, "acl", "setuser", "default", ">line\n")
+        acl = partial(pod.run, *client, "-a", "line\n", "acl")
+        acl("setuser", "app", "on", ">pw", "~a\"'\\*", "+get", "(~b* +set)")
+        acl("setuser", "kept", "on", ">old")
+        entry = pod.back_up(preset="redis")
+        assert pod.verify(entry) == ContentReport()
+        acl("setuser", "kept", "resetpass", ">new")
+        before = acl("list")
+        acl("deluser", "app")
+        if busybox:
+            use_busybox(pod)
+        assert not pod.restore(entry)
+        assert acl("list") == before == users.read_text().strip()
 
 
 def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
@@ -162,23 +237,9 @@ def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
 
 
 def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Path) -> None:
-    key, port = f"{tmp_path}/key", str(free_port())
-    pod.run(
-        "openssl",
-        "req",
-        "-x509",
-        "-newkey",
-        "ed25519",
-        "-nodes",
-        "-subj",
-        "/CN=db",
-        "-keyout",
-        key,
-        "-out",
-        f"{key}.crt",
-    )
-    options = ["--port", "0", "--tls-port", port, "--tls-cert-file", f"{key}.crt", "--tls-key-file", key]
-    options += ["--tls-ca-cert-file", f"{key}.crt", "--tls-replication", "yes", "--tls-auth-clients", "no"]
+    key, port = make_certificate(pod), str(free_port())
+    options = ["--port", "0", "--tls-port", port, "--tls-cert-file", key, "--tls-key-file", key]
+    options += ["--tls-ca-cert-file", key, "--tls-replication", "yes", "--tls-auth-clients", "no"]
     options += ["--user", "default", "off", "--user", "app", "on", ">pw", "~*", "+@all"]
     pod.pod["spec"]["containers"][0]["args"] = options
     pod.env |= {"REDIS_USERNAME": "app", "REDIS_PASSWORD": "pw"}
@@ -193,16 +254,40 @@ def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Pa
         assert pod.run(*cli, "-n", "5", "get", "a") == "1"
 
 
+@pytest.mark.parametrize("place", ["file", pytest.param("flags", marks=pytest.mark.hours)])
+def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, place: str) -> None:
+    key, data = make_certificate(pod), tmp_path / "data"
+    with mongo_server(pod, data, replica_set=False) as login:
+        pod.run("mongoimport", *login, "--writeConcern={w:1,j:true}", stdin='{"_id":1}')
+    tls = f"  tls:\n    mode: requireTLS\n    certificateKeyFile: {key} # own\n    CAFile: {key}\n"
+    (config := tmp_path / "mongod.yaml").write_text(f"net:\n  port: {pod.env['MONGODB_PORT_NUMBER']}\n{tls}")
+    if place == "file":
+        pod.pod["spec"]["containers"][0]["args"] = [f"--config={config}"]
+        del pod.env["MONGODB_PORT_NUMBER"]
+    else:
+        pod.env["MONGODB_EXTRA_FLAGS"] = f"--tlsCertificateKeyFile={key}"
+    login += ["--ssl", "--tlsInsecure", f"--sslPEMKeyFile={key}"]
+    options = [f"--dbpath={data}", f"--config={config}", "--auth", "--nounixsocket"]
+    with server(pod, "Waiting for connections", "mongod", *options):
+        entry = pod.back_up(preset="mongodb")
+        pod.run("mongoimport", *login, "--drop")
+        use_busybox(pod)
+        assert not pod.restore(entry)
+        assert pod.run("mongoexport", *login) == '{"_id":1}'
+
+
 def test_mongodb_view_in_the_oplog_does_not_stop_the_restore(pod: CommandPod, tmp_path: Path) -> None:
     """The oplog of a dump starts with the last write before it."""
     (tmp_path / "views").mkdir()
     (tmp_path / "views/report.metadata.json").write_text('{"options": {"viewOn": "orders", "pipeline": []}}')
     with mongo_server(pod, tmp_path / "old", replica_set=True) as login:
+        pod.run("mongorestore", *login[:-1], "-csystem.js", "-", stdin=bson({"_id": "function"}).decode())
         pod.run("mongoimport", *login, stdin='{"_id":1}')
         pod.run("mongorestore", *login[:-1], f"{tmp_path}/views")
         entry = pod.back_up(preset="mongodb")
     with mongo_server(pod, tmp_path / "new", replica_set=True) as login:
-        assert not pod.restore(entry)
+        for _ in range(2):  # the second load finds the stored function
+            assert not pod.restore(entry)
         assert pod.run("mongoexport", *login[:-1], "-creport") == '{"_id":1}'
 
 
@@ -260,3 +345,16 @@ def test_sqlite_with_old_rows_and_another_page_size_comes_back(pod: CommandPod, 
         assert not pod.restore(entry)
     with closing(sqlite3.connect(path)) as app:
         assert app.execute("SELECT * FROM t").fetchall() == [(None, -1)]
+
+
+@pytest.mark.parametrize("journal", ["WAL", pytest.param("DELETE", marks=pytest.mark.hours)])
+def test_sqlite_that_is_always_locked_is_backed_up(pod: CommandPod, tmp_path: Path, journal: str) -> None:
+    (path := tmp_path / "app/db").parent.mkdir()
+    with closing(sqlite3.connect(path)) as app:
+        app.executescript(f"""PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = {journal}; PRAGMA cache_size = 1;
+            CREATE TABLE t AS SELECT 1; BEGIN; INSERT INTO t VALUES (zeroblob(1000000))""")
+        entry = pod.back_up(preset="sqlite", path=str(path))
+    shutil.rmtree(path.parent)
+    assert not pod.restore(entry)
+    with closing(sqlite3.connect(path)) as app:
+        assert app.execute("SELECT * FROM t").fetchall() == [(1,)]

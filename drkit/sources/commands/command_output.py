@@ -19,6 +19,7 @@ _KNOWN_PHRASES = (
     r"Duplicate entry|Unknown (?:database|collation|column|storage engine)|doesn't exist|already exists|is full",
     # Redis, MongoDB and SQLite
     r"NOAUTH|WRONGPASS|NOPERM|LOADING|unknown command|Can't handle RDB format version \d+|Unauthorized|duplicate key",
+    r"cannot dump with oplog while renames occur",
     r"database is locked|disk image is malformed|not a database|unable to open database|readonly database",
 )
 _KNOWN = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)

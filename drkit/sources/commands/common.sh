@@ -3,7 +3,7 @@
 # replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
 # By default, save is backup and revert is restore.
 # A server's preset defines log_in, which runs first, and serve, which runs a scratch server on $scratch_socket.
-# describe prints the lines "server PROGRAM VERSION", "module PATH" and "warning TEXT" before a backup.
+# describe prints the lines "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup.
 # restore calls warn, and refuse for each item that it had to leave out.
 set -ef
 work=

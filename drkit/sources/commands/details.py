@@ -29,14 +29,14 @@ class CommandDetails(Details):
     """The server's program, such as ``mariadbd``."""
     series: str = ""
     """The first two parts of its version."""
-    modules: list[str] = []
-    """The paths of the modules that Redis has loaded."""
+    server_arguments: list[str] = []
+    """What makes a scratch server like the original: the paths of Redis's modules, or options of MySQL."""
 
     @property
     def load_arguments(self) -> list[str]:
         """The arguments of ``restore`` and ``serve`` in a server's script."""
         if self.entry.get("preset") != "mongodb":
-            return self.modules
+            return self.server_arguments
         databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in self.counts})
         return ["--oplogReplay", *databases] if self.oplog else databases
 

@@ -162,10 +162,13 @@ def next_document(dump: io.BufferedReader) -> bytes:
 
 
 def read_redis(dump: io.BufferedReader) -> dict[str, int]:
-    """Check the first and the last bytes of an RDB snapshot."""
+    """Check the first and the last bytes of an RDB snapshot, which a line of ACL users may follow."""
     magic, tail = dump.read(6), b""
     while block := dump.read(_BLOCK):
-        tail = (tail + block)[-9:]  # the end marker and a checksum
+        tail = (tail + block)[-_BLOCK:]
+    if tail.endswith(b"end of ACL users\n"):
+        tail = tail[:-1].rpartition(b"\n")[0]
+    tail = tail[-9:]  # the end marker and a checksum
     if not (magic.startswith((b"REDIS", b"VALKEY")) and tail.startswith(b"\xff")):
         raise VerificationFailed("not an RDB snapshot, or a truncated one")
     return {}

@@ -34,14 +34,19 @@ first_port() {
     done
 }
 
+# A Secret that was made with echo ends with a line break, which only some images remove. The dot after $1 keeps it.
+try_password() {
+    password=$(printf %s "${1%.}")
+    [ "$password" ] || return 1
+    has_password=yes
+    accepts || { [ "$password." != "$1" ] && password=${1%.} && accepts; }
+}
+
 # Succeed with the first of these variables whose value the server accepts as $password.
 try_variables() {
     for variable; do
-        password=$(first_variable "$variable")
         [ "$variable" = configured ] || tried="$tried$variable, "
-        [ "$password" ] || continue
-        has_password=yes
-        if accepts; then return 0; fi
+        if try_password "$(first_variable "$variable"; echo .)"; then return 0; fi
     done
     password=
     return 1

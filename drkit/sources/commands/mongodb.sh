@@ -4,12 +4,30 @@ connect() {
         printf "password: '%s'\n" "$(printf %s "$password" | sed "s/'/''/g")" >"$work/login"
         set -- "$@" --username="${user:-root}" --authenticationDatabase=admin --config="$work/login"
     fi
-    "$@" --uri="mongodb://$address/?directConnection=true&serverSelectionTimeoutMS=10000"
+    # With serverSelectionTimeoutMS in the URI instead, the tools keep waiting.
+    # shellcheck disable=SC2086
+    "$@" $tls --uri="mongodb://$address/?directConnection=true" --serverSelectionTimeout=10
 }
 
 dump_version() { connect mongodump --db=admin --collection=system.version --archive; }
 probe() { dump_version >/dev/null; }
-accepts() { reply=$(probe 2>&1); }
+
+# A server that requires TLS closes other connections.
+accepts() {
+    reply=$(probe 2>&1) && return
+    case $reply in *EOF* | *'unexpectedly closed'* | *'connection reset'*) [ -z "$tls" ] && use_tls && accepts ;; *) false ;; esac
+}
+
+# The server's certificate does not name the loopback address. It also serves as the client's.
+use_tls() {
+    certificate=$(option '[a-z]*[Cc]ertificateKeyFile:*')
+    tls=--ssl$IFS--tlsInsecure${certificate:+$IFS--sslPEMKeyFile=$certificate}
+}
+
+read_options() {
+    flags=$(printf ' %s\n' "$MONGODB_EXTRA_FLAGS" | sed "s/=/ /g;s/ --/\\$IFS/g")
+    options=$(sed 's/ #.*//' "$(option config-file)" 2>/dev/null || :)$IFS$flags$IFS$options
+}
 
 find_account() {
     user=${configured_user:-$(first_variable MONGO_INITDB_ROOT_USERNAME MONGODB_INITDB_ROOT_USERNAME MONGODB_ROOT_USER)}
@@ -24,7 +42,10 @@ find_account() {
 log_in() {
     first_program mongodump >/dev/null
     scratch
-    address=127.0.0.1:$(first_port "$(option port)" "$MONGODB_PORT_NUMBER" 27017)
+    read_options
+    tls=
+    case $(option tlsMode)$(option mode:) in *requireTLS*) use_tls ;; esac
+    address=127.0.0.1:$(first_port "$(option 'port:*')" "$MONGODB_PORT_NUMBER" 27017)
     # The driver converts an address to lower case, also a socket's path.
     [ -z "$scratch_socket" ] || { cd "${scratch_socket%/*}" && address=.%2F${scratch_socket##*/}; }
     find_account || login_failed "and no password"
@@ -39,7 +60,8 @@ backup() {
     connect mongodump --archive "$@"
 }
 
-load() { connect mongorestore --archive="$dump" --stopOnError --bypassDocumentValidation "$@"; }
+# mongorestore passes over a duplicate _id: a dump can have a document twice, and --drop spares system.js.
+load() { connect mongorestore --archive="$dump" --bypassDocumentValidation "$@"; }
 
 # Load, and set $failure to mongorestore's reason if the server has refused something.
 try_load() {

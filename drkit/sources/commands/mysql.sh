@@ -4,7 +4,7 @@ case $scratch_server in mysqld) client=mysql dumper=mysqldump ;; *)
     dumper=$(first_program mariadb-dump mysqldump) ;;
 esac
 staging=drkit_unverified
-system_databases="'mysql', 'sys', 'information_schema', 'performance_schema', '$staging'"
+system_databases="BINARY 'mysql', 'sys', 'information_schema', 'performance_schema', '$staging'"
 session="SET sql_mode = '', autocommit = 1, sql_safe_updates = 0, sql_select_limit = 18446744073709551615,
     sql_big_selects = 1 /*M! , max_statement_time = 0 */ /*!50708 , max_execution_time = 0 */"
 
@@ -79,14 +79,15 @@ show() {
 }
 
 # Print what the databases need: plugins, tablespaces, roles and users. Set $grants.
-# The image creates the excluded accounts.
+# The image creates the excluded accounts. MariaDB's own grants for root would change its password on the target.
 accounts() {
     grants=
     [ "$is_admin" ] || return 0
     sql -e "SELECT CONCAT('INSTALL PLUGIN ', $(quoted plugin_name), ' SONAME ', QUOTE(plugin_library), ';')
         FROM information_schema.plugins WHERE plugin_library IS NOT NULL AND plugin_status = 'ACTIVE'
         AND plugin_type IN ('AUTHENTICATION', 'STORAGE ENGINE', 'FTPARSER')"
-    from="FROM mysql.user WHERE user NOT IN ('root', 'mysql', 'healthcheck', 'mariadb.sys') AND user NOT LIKE 'mysql.%'"
+    from="FROM mysql.user WHERE NOT (host IN ('localhost', '127.0.0.1', '::1', LOWER(@@hostname))
+        AND (user IN ('root', 'mysql', 'healthcheck', 'mariadb.sys') OR user LIKE 'mysql.%'))"
     name="QUOTE(user), IF(host = '' AND $mariadb, '', CONCAT('@', QUOTE(host))), ';'"
     if [ "$mariadb" = 1 ]; then
         sql -e "SELECT CONCAT('CREATE ROLE IF NOT EXISTS ', $name) $from AND host = '' AND user <> 'PUBLIC'"
@@ -94,14 +95,31 @@ accounts() {
     else
         sql -e "/*!80014 SELECT CONCAT('CREATE TABLESPACE ', $(quoted name), ';') FROM information_schema.innodb_tablespaces
             WHERE space_type = 'General' AND name <> 'mysql' */"
-        show "SELECT CONCAT('SHOW CREATE USER ', $name) $from ORDER BY account_locked DESC"
+        sql -e "/*!80016 SELECT 'SET PERSIST partial_revokes = ON;' FROM DUAL WHERE @@partial_revokes */"
+        show "SELECT CONCAT('SHOW CREATE USER ', $name) $from
+            ORDER BY /*!80000 (user, host) IN (SELECT user, host FROM mysql.default_roles), */ account_locked DESC"
     fi
-    grants=$(show "SELECT CONCAT('SHOW GRANTS FOR ', $name) $from ORDER BY host")
+    grant_all="CONCAT('GRANT ALL ON *.* TO root@', QUOTE(host), IF(grant_priv = 'Y', ' WITH GRANT OPTION', ''))"
+    grants=$(show "SELECT IF(user = 'root' AND super_priv = 'Y', CONCAT('SELECT ', QUOTE($grant_all), ';'),
+        CONCAT('SHOW GRANTS FOR ', $name)) $from ORDER BY host")
+    grants=$grants$IFS$(split_column_grants)
 }
 
+# A grant outlives its column, and the server then refuses the whole statement. So repeat its parts one by one.
+split_column_grants() {
+    target="' ON ', $(quoted db), '.', $(quoted table_name), ' TO ', $name"
+    sql -e "SELECT CONCAT('GRANT ', REPLACE(REPLACE(table_priv, 'Grant', 'Grant option'), 'versioning rows', 'history'),
+            $target) FROM mysql.tables_priv WHERE table_priv <> '' AND column_priv <> '';
+        SELECT CONCAT('GRANT ', REPLACE(CONCAT(column_priv, ','), ',', CONCAT(' (', $(quoted column_name), '), ')), 'USAGE',
+            $target) FROM mysql.columns_priv WHERE column_priv <> ''"
+}
+
+# A database that uses the sequence of another one comes last.
 list_databases() {
     sql -e "SELECT schema_name FROM information_schema.schemata
-        WHERE schema_name NOT LIKE '%lost+found' AND schema_name NOT IN ($system_databases) ORDER BY 1"
+        WHERE schema_name NOT LIKE '%lost+found' AND schema_name NOT IN ($system_databases)
+        ORDER BY schema_name IN (SELECT table_schema FROM information_schema.columns WHERE $mariadb AND $is_user_table
+            AND LOCATE('nextval(', REPLACE(column_default, CONCAT('nextval(', $(quoted table_schema)), ''))), 1"
 }
 
 # Print in hex the views at which the dump would stop, because they need a missing table, column, function or account.
@@ -113,18 +131,42 @@ list_broken_views() {
     done
 }
 
+# Print the condition that a view is in a list of names in hex.
+is_among() { printf %s "FIND_IN_SET(HEX(CONCAT($table_name)), '$(printf %s "$1" | tr '\n' ,)')"; }
+
+# Print in hex the views that select from views, one line for each depth. MySQL 5.7 has no recursive queries.
+list_nested_views() {
+    sql -e "SET group_concat_max_len = 1048576;
+        WITH RECURSIVE v AS (SELECT CAST(CONCAT($table_name) AS BINARY) AS name, CAST(view_definition AS BINARY) AS body
+            FROM information_schema.views WHERE $is_user_table LIMIT 100000),
+        nested AS (SELECT name, 0 AS depth FROM v UNION SELECT v.name, depth + 1 FROM nested
+            JOIN v ON v.name <> nested.name AND LOCATE(nested.name, body) WHERE depth < 30)
+        SELECT GROUP_CONCAT(HEX(name)) FROM (SELECT name, MAX(depth) AS depth FROM nested GROUP BY name) deepest
+        WHERE depth > 0 GROUP BY depth ORDER BY depth" || :
+}
+
 dumper_option() { "$dumper" --help | grep -o -m 1 -e "$1" || :; }
+
+# Print $1 if the query $2 fails because the server cannot read its own catalog: mariadb-upgrade has not run after an
+# update of the image, or the event scheduler is disabled. Otherwise print the result.
+query_catalog() {
+    answer=$(sql -e "$2" 2>&1) || case $answer in
+    *'ERROR 1558 '* | *'ERROR 1577 '* | *'ERROR 1545 '* | *'ERROR 1728 '* | *'ERROR 1805 '*) answer=$1 ;;
+    *) printf '%s\n' "$answer" >&2; exit 1 ;;
+    esac
+    printf '%s\n' "$answer" | tail -n 1
+}
 
 # Set the options that depend on the server's content.
 choose_options() {
     broken_views=$(list_broken_views)
-    is_broken="FIND_IN_SET(HEX(CONCAT($table_name)), '$(printf %s "$broken_views" | tr '\n' ,)')"
+    is_broken=$(is_among "$broken_views")
     history=$(dumper_option --dump-history)
     [ -z "$history" ] || history=$(sql -e "SELECT IF(COUNT(*), '', '$history') FROM information_schema.columns
         WHERE generation_expression = 'ROW START' AND data_type = 'bigint' AND $is_user_table")
-    routines=$(sql -e "SELECT IF(COUNT(*), '', '--routines') FROM information_schema.routines
-        WHERE routine_definition IS NULL AND routine_schema NOT IN ($system_databases)")
-    events=$(sql -e "SELECT IF(COUNT(*), '--events', '') FROM information_schema.events")
+    routines=$(query_catalog --skip-routines "SELECT IF(COUNT(*), '--skip-routines', '--routines')
+        FROM information_schema.routines WHERE routine_definition IS NULL AND routine_schema NOT IN ($system_databases)")
+    events=$(query_catalog --skip-events "SELECT IF(COUNT(*), '--events', '--events=0') FROM information_schema.events")
 }
 
 dump_tables() {
@@ -135,32 +177,41 @@ dump_tables() {
     connect "$dumper" --opt --comments --no-tablespaces --single-transaction --hex-blob --max-allowed-packet=1G $history "$@"
 }
 
-# Print the statement that selects $database, and set $views to its valid views. Print nothing if there are none.
+# Print the statement that selects $database, and set $views to its valid views that meet the condition $1.
+# Print nothing if there are none.
 select_views() {
-    valid_views="table_name FROM $all_views AND BINARY table_schema = DATABASE() AND NOT $is_broken"
+    valid_views="table_name FROM $all_views AND BINARY table_schema = DATABASE() AND NOT $is_broken AND $1"
     views=$(sql --database="$database" -e "SELECT $valid_views")
     [ -z "$views" ] || printf '%s\n' "$database" | sed 's/`/``/g;s/.*/`&`/;h;s/^/-- Current Database: /p;g;s/.*/USE &;/'
 }
 
+dump_views() {
+    for database in $databases; do
+        select_views "$1"
+        # shellcheck disable=SC2086
+        [ -z "$views" ] || dump_tables --no-data --skip-triggers -- "$database" $views
+    done
+}
+
 # A view needs the grants of its definer, and a grant needs its table or view. So views are placeholders at first.
+# Those have other types, so each is replaced before the views that select from it.
 dump_databases() {
     accounts
     ignored=$(sql -e "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name) FROM $all_views")
     # shellcheck disable=SC2086
     [ -z "$databases" ] || dump_tables $routines $events $ignored --add-drop-database --databases -- $databases
     for database in ${ignored:+$databases}; do
-        select_views
+        select_views TRUE
         [ -z "$views" ] || sql --database="$database" -e "SET group_concat_max_len = 1048576;
             SELECT CONCAT('CREATE VIEW ', $(quoted 'MIN(table_name)'), ' AS SELECT ',
                 GROUP_CONCAT('1 AS ', $(quoted column_name)), ';') FROM information_schema.columns
             WHERE table_schema = DATABASE() AND BINARY table_name IN (SELECT $valid_views) GROUP BY BINARY table_name"
     done
     printf '%s\n' "$grants"
-    for database in ${ignored:+$databases}; do
-        select_views
-        # shellcheck disable=SC2086
-        [ -z "$views" ] || dump_tables --no-data --skip-triggers -- "$database" $views
-    done
+    [ "$ignored" ] || return 0
+    nested=$(list_nested_views)
+    dump_views "NOT $(is_among "$nested")"
+    for level in $nested; do dump_views "$(is_among "$level")"; done
 }
 
 # An ordinary account cannot lift the server's limits. The first line lets a scratch server load as that account.
@@ -175,19 +226,32 @@ backup() {
     echo '-- end of dump'
 }
 
+# Print "the dump $1 COLUMN $2" for each column that meets the condition $3, and has a value n that meets $4.
+warn_about_values() {
+    column=$(quoted column_name)
+    run_generated "SELECT CONCAT('SELECT ', QUOTE(CONCAT('warning the dump $1 ', $table_name, '.', $column, ' $2')),
+        ' FROM (SELECT ', $column, ' AS n FROM ', $table_name, ') t WHERE $4 LIMIT 1;')
+        FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+        WHERE $3 AND table_type <> 'VIEW' AND $is_user_table" || :
+}
+
 describe() {
-    sql -e "SELECT CONCAT('server ', IF($mariadb, 'mariadbd ', 'mysqld '), VERSION())"
+    sql -e "SELECT CONCAT('server ', IF($mariadb, 'mariadbd ', 'mysqld '), VERSION());
+        SELECT CONCAT('argument --innodb-page-size=', @@innodb_page_size);
+        SELECT CONCAT('argument --lower-case-table-names=', @@lower_case_table_names > 0)"
     choose_options
     [ "$is_admin" ] || echo "warning the dump has no accounts, and only the databases of ${account##*account }; for all of them, set MARIADB_ROOT_PASSWORD or MYSQL_ROOT_PASSWORD"
-    [ "$routines" ] || echo 'warning the routines are left out, because the account cannot read all of them'
+    [ "$routines" = --routines ] ||
+        echo 'warning the routines are left out: the account cannot read all of them, or mariadb-upgrade has not run'
+    [ "$events" != --skip-events ] || [ "$(sql -e 'SELECT COUNT(*) FROM mysql.event')" = 0 ] ||
+        echo 'warning the events are left out: their scheduler is disabled, or mariadb-upgrade has not run'
     sql -e "SELECT CONCAT('warning the view ', table_schema, '.', table_name, ' is left out, because it is invalid')
         FROM $all_views AND $is_broken"
     [ "$history" ] || sql -e "SELECT CONCAT('warning the history of ', $table_name, ' cannot be dumped')
         FROM information_schema.tables WHERE table_type = 'SYSTEM VERSIONED'"
-    column=$(quoted column_name)
-    run_generated "SELECT CONCAT('SELECT ',
-        QUOTE(CONCAT('warning the dump rounds ', $table_name, '.', $column, ' to six digits: change FLOAT to DOUBLE')),
-        ' FROM (SELECT ', $column, ' AS n FROM ', $table_name, ' LIMIT 100000) t WHERE n <> CAST(CONCAT(n) AS FLOAT) LIMIT 1;')
-        FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
-        WHERE column_type = 'float' AND table_type <> 'VIEW' AND $is_user_table" || :
+    warn_about_values 'rounds' 'to six digits: change FLOAT to DOUBLE' \
+        "data_type = 'float' AND numeric_scale IS NULL" 'n <> CAST(CONCAT(n) AS FLOAT)'
+    warn_about_values 'loses the values of' 'that have emoji: change ENUM or SET to VARCHAR' \
+        "data_type IN ('enum', 'set') AND LOCATE('?', column_type)" \
+        'LENGTH(CONVERT(n USING utf8mb4)) - LENGTH(CONVERT(n USING utf8)) > 0'
 }

@@ -49,26 +49,38 @@ load() {
     [ -s "$work/refused" ] || [ ! -s "$work/log" ] || { cat "$work/log" >&2; exit 1; }
 }
 
-# If a database is refused, its tables must not go to the previous one. A locked table cannot use its sequence.
-# mysqldump wraps a trigger or an event in a comment, whose end must not follow a semicolon or be in another comment.
-read_dump() {
-    LC_ALL=C sed -E -e '/^(INSERT INTO `|\()/b' -e 's/^USE `.*`;$/USE information_schema; &/' \
-        -e '/^LOCK TABLES `.*` WRITE;$/d' -e 's/;( \*\/ ?;;)$/\1/' -e "/-- |#/s/ \\*\\/ ?;;\$/\\$IFS&/" "$dump"
+# Print a dump with these corrections, in the order of the rules:
+# - mysqldump omits the opening parentheses of rows that have only generated columns.
+# - If a database is refused, its tables must not go to the previous one.
+# - A locked table cannot use its sequence.
+# - The dump's mode would turn a date such as February 31 into zeros.
+# - Comments in a routine, trigger or event can hide its delimiter, or end the versioned comment around it. Its end is
+#   recognized by the next versioned comment, which no body can imitate: the rest of that body would run as root.
+correct_dump() {
+    versioned='\/\*!5[0-9]+ '
+    wrapped="^${versioned}CREATE\\*\\/ $versioned(DEFINER=[^*]*)\\*\\/ $versioned"
+    end=";;+\\n(DELIMITER ;\\n)?${versioned}SET [a-z_ =@]*\\*\\/ ;+\$"
+    LC_ALL=C sed -E -e '/^INSERT INTO `[^`)]*` \(\) VALUES [),]*;$/s/\)+([,;])/()\1/g' -e '/^(INSERT INTO `|\()/b' \
+        -e 's/^USE `.*`;$/USE information_schema; &/' \
+        -e '/^LOCK TABLES `.*` WRITE;$/d' \
+        -e '/^\/\*!40101 SET @OLD_SQL_MODE/s/NO_AUTO_VALUE_ON_ZERO/&,ALLOW_INVALID_DATES/' \
+        -e "/$wrapped|^CREATE DEFINER=/!b" -e :body -e "N;/$end/!bbody" \
+        -e "/$wrapped/s/\\*\\/ ?($end)/ \\1/" -e "s/$wrapped/CREATE \\1 /" -e "s/$end/\\$IFS&/" "$@"
 }
 
 load_dump() {
     lift_limits
-    { read_dump || echo "; SIGNAL SQLSTATE '45000';"; } | load
+    { correct_dump "$dump" || echo "; SIGNAL SQLSTATE '45000';"; } | load
 }
 
 # Print "LINE 0 NAME" for the start of each item in the dump.
 index_items() {
-    read_dump | LC_ALL=C sed -nE -e '/^(INSERT|\()/d' -e 's/^-- Current Database: /database /;tprint' \
+    correct_dump "$dump" | LC_ALL=C sed -nE -e '/^(INSERT|\()/d' -e 's/^-- Current Database: /database /;tprint' \
         -e 's/^-- [A-Za-z ]+ for (table|view|sequence) /\1 /;tprint' \
-        -e 's/^(\/\*!5[0-9]+ )?CREATE.* (FUNCTION|PROCEDURE|TRIGGER|EVENT) (`[^`]*`|[^ (]*).*/\2 \3/;tprint' \
+        -e 's/^CREATE.* (FUNCTION|PROCEDURE|TRIGGER|trigger|EVENT) (`[^`]*`|[^ (]*).*/\1 \2/;tprint' \
         -e 's/^CREATE (USER|ROLE) IF NOT EXISTS ([^ ;]*).*/account \2/;tprint' \
         -e 's/^GRANT (.* ON )?(.*) TO ([^ ;]*).*/grant of \2 to \3/;tprint' \
-        -e 's/^(INSTALL PLUGIN|CREATE TABLESPACE) .*/prerequisite/;tprint' -e 'd' -e ':print' -e '=;p' | sed 'N;s/\n/ 0 /'
+        -e 's/^(INSTALL PLUGIN|CREATE TABLESPACE|SET PERSIST) .*/prerequisite/;tprint' -e 'd' -e ':print' -e '=;p' | sed 'N;s/\n/ 0 /'
 }
 
 # Print a line of the report for each item that had an error.
@@ -83,7 +95,8 @@ name_refused() {
         *)
             [ "$named" ] || case $item:$text in
             prerequisite*) ;; # it exists already, or what needs it is refused too
-            grant*:'ERROR 1146'* | grant*:'ERROR 1054'* | grant*:'ERROR 1305'*)
+            grant*:'ERROR 1054'*) printf 'warning the %s leaves out a column that does not exist\n' "$item" ;;
+            grant*:'ERROR 1146'* | grant*:'ERROR 1305'*)
                 printf 'warning the %s is left out, because its object does not exist\n' "$item" ;;
             *) printf 'refused %s: %s\n' "${item:-a statement}" "$text" ;;
             esac
@@ -110,7 +123,7 @@ check_reloadable() {
         echo "USE $staging;"
         # shellcheck disable=SC2086
         dump_tables --skip-triggers --skip-add-locks -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
-    } | load
+    } | correct_dump | load
     if grep -a -m 3 . "$work/log" >&2; then exit 1; fi
 }
 
@@ -118,12 +131,13 @@ check_reloadable() {
 save() {
     lift_limits
     replaced=$(LC_ALL=C sed -n 's/^USE `\(\([^`]\|``\)*\)`;$/\1/p' "$dump")
-    replaced=$(printf '%s\n' "$replaced" | grep -aivx -e mysql -e sys) || [ $? = 1 ] # a routine can imitate that line
+    match=$(sql -e "SELECT IF(@@lower_case_table_names, '-aix', '-ax')")
+    replaced=$(printf '%s\n' "$replaced" | grep "$match" -v -e mysql -e sys) || [ $? = 1 ] # a routine can imitate that line
     printf '%s\n' "$replaced" | sed 's/``/`/g' >"$work/replaced"
     list_databases >"$work/existing"
-    databases=$(grep -aiFx -f "$work/replaced" "$work/existing") || [ $? = 1 ]
+    databases=$(grep "$match" -F -f "$work/replaced" "$work/existing") || [ $? = 1 ]
     choose_options
-    [ "$routines" ] || fail "the account cannot read all routines"
+    [ "$routines" = --routines ] || fail "the account cannot read all routines"
     for database in $databases; do check_reloadable "$database"; done
     echo 'SET foreign_key_checks = 0;'
     for database in $replaced; do printf 'DROP DATABASE IF EXISTS `%s`;\n' "$database"; done
@@ -134,7 +148,9 @@ saved_nothing() { [ "$(grep -ac -m 1 '^INSERT INTO' "$saved")" = 0 ]; }
 
 serve() {
     program=$(first_program "$scratch_server" mysqld)
-    set -- --no-defaults --basedir="${program%/*/*}" --datadir="$work/data" --tmpdir="$work" \
+    settings=$(printf '%s\n' "$@" | grep -xE -e '--(innodb-page-size|lower-case-table-names)=[0-9]+') || :
+    # shellcheck disable=SC2086
+    set -- --no-defaults $settings --basedir="${program%/*/*}" --datadir="$work/data" --tmpdir="$work" \
         --innodb-use-native-aio=0 --innodb-doublewrite=0 --innodb-flush-log-at-trx-commit=0
     if [ "$scratch_server" = mariadbd ]; then
         "$(first_program mariadb-install-db mysql_install_db)" "$@" --force --skip-name-resolve --skip-test-db \
@@ -147,9 +163,7 @@ serve() {
     exec "$program" "$@" --skip-networking --socket="$scratch_socket" --pid-file="$work/pid" --event-scheduler=OFF
 }
 
-# The images create this account, so a dump has it only as a definer.
 restore_in_scratch() {
-    sql -e "CREATE USER root@'%'; GRANT ALL ON *.* TO root@'%' WITH GRANT OPTION"
     user=$(sed -n 's/^-- scratch server: //p;q' "$dump" | sql)
     user=${user:-root}
     restore

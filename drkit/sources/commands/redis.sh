@@ -45,13 +45,12 @@ choose_route() {
 
 find_account() {
     others=$(env | sed -nE 's/^((REDIS|VALKEY)[A-Z_]*_(PASS|PASSWORD|AUTH))(_FILE)?=.*/\1/p')
-    inherited=${REDISCLI_AUTH:-$VALKEYCLI_AUTH} requirepass=$(option requirepass)
+    inherited=${REDISCLI_AUTH:-$VALKEYCLI_AUTH}
     for user in ${configured_user:-$(first_variable REDIS_USERNAME REDIS_USER VALKEY_USERNAME)} ''; do
         tried= REDISCLI_AUTH=$inherited
         try_variables REDISCLI_AUTH $configured_variable configured REDIS_PASSWORD VALKEY_PASSWORD $others && return
     done
-    password=$requirepass
-    accepts || { password= && accepts; }
+    try_password "$(option requirepass; echo .)" || { password= && accepts; }
 }
 
 log_in() {
@@ -70,17 +69,28 @@ list_modules() { cli module list | sed -n '/^\//p'; }
 
 describe() {
     cli info server | sed -nE 's/^(redis|valkey)_version:/server \1-server /p' | tail -n 1
-    list_modules | sed 's/^/module /'
-    if [ "$(cli acl list | grep -c '^user ')" -gt 1 ] && [ -z "$(option user)" ]; then
-        echo "warning a snapshot has no ACL users: keep them in a ConfigMap or a Secret"
-    fi
+    list_modules | sed 's/^/argument /'
 }
 
+# A snapshot has no ACL users. They follow it in one line, which a server ignores.
 backup() {
     scratch
     cli --rdb "$work/snapshot" >&2
     cat "$work/snapshot"
     rm "$work/snapshot"
+    users=$(cli acl list | sed -n -e '/^user default /d' -e 's/^user //p' | tr '\n' '\t')
+    [ -z "$users" ] || printf '\n%send of ACL users\n' "$users"
+}
+
+# Create the missing users. No key can imitate the end of their line, because a snapshot ends with 0xff and 8 bytes.
+restore_users() {
+    [ "$(tail -c 17 "$dump" | tr '\0' .)" = 'end of ACL users' ] || return 0
+    existing=$(cli acl users)
+    for rules in $(tail -c 1048576 "$dump" | tail -n 1 | tr '\t' '\n' | sed '$d'); do
+        case $IFS$existing$IFS in *"$IFS${rules%% *}$IFS"*) continue ;; esac
+        reply=$(printf '%s\n' "$rules" | sed 's/["\\]/\\&/g;s/[^ ][^ ]*/"&"/g;s/^/acl setuser /' | connect)
+        if [ "$reply" = OK ]; then cli acl save >/dev/null; else refuse "the ACL user ${rules%% *}"; fi
+    done
 }
 
 # Print the configuration of a server that loads $dump. Arguments: its socket, and the modules.
@@ -97,7 +107,7 @@ serve() {
 }
 
 # The scratch server is the temporary server of a restore. Replication would need a network.
-restore_in_scratch() { :; }
+restore_in_scratch() { restore_users; }
 
 start_source() {
     server=$(first_program valkey-server redis-server)
@@ -143,6 +153,7 @@ restore() {
     # The data must survive a restart.
     until has aof_rewrite_scheduled:0 && has aof_rewrite_in_progress:0; do tick; done
     has aof_last_bgrewrite_status:ok || fail "the server cannot write its append-only file"
+    restore_users
 }
 
 replicate() {

@@ -11,7 +11,8 @@ from itertools import pairwise
 from drkit.cluster.kube.api import Object
 
 _OPTION = re.compile(
-    r"--(requirepass|port|socket|unixsocket|include|user|tls-port|tls-cert-file|tls-key-file)(?:[= ](.*))?"
+    r"--(requirepass|port|socket|unixsocket|include|user|tls-port|tls-cert-file|tls-key-file"
+    r"|tlsMode|tlsCertificateKeyFile)(?:[= ](.*))?"
 )
 _VARIABLE = re.compile(r"^\$[({](\w+)[)}]$")
 _MAX_BYTES = 4096
@@ -23,8 +24,8 @@ def server_options(container: Object) -> bytes:
     for word, following in pairwise([*_words(container), ""]):
         if option := _OPTION.fullmatch(word):
             lines.append(option[1] + " " + _VARIABLE.sub(r"$\1", option[2] or following))
-        elif word.endswith(".conf"):
-            lines.append(f"config-file {word}")
+        elif word.endswith((".conf", ".yaml", ".yml")):
+            lines.append(f"config-file {word.removeprefix('--config=')}")
     text = "\n".join(line for line in lines if line.isprintable()).encode()[:_MAX_BYTES].rstrip(b"\n")
     return text + b"\n\n" if text else b"\n"
 

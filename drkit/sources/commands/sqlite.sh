@@ -13,21 +13,42 @@ target.close()' "$1" "$2"
 
 probe() { [ -d "${1%/*}/" ] || fail "directory ${1%/*} not found"; }
 
-backup() {
-    [ -s "$1" ] || fail "$1 is missing or empty"
-    scratch
+take_snapshot() {
     case $tool in
     # Without the read transaction, each write of the application would restart the copy.
     */sqlite3) "$tool" -bail "$1" '.timeout 60000' "BEGIN; $read_schema" ".backup '$work/snapshot'" >/dev/null ;;
     *) copy_with_python "$1" "$work/snapshot" ;;
     esac
+}
+
+is_locked() { case $(query "$1" "$read_schema" 2>&1) in *'database is locked'*) ;; *) false ;; esac; }
+checksums() { for suffix in '' -wal -journal; do [ ! -e "$1$suffix" ] || md5sum <"$1$suffix" || return; done; }
+
+# With locking_mode = EXCLUSIVE, the application never releases its lock. Files that have not changed during their copy
+# are what a crash would leave, and SQLite recovers from that.
+copy_locked() {
+    file=$(readlink -f "$1") || return
+    for _ in 1 2 3 4 5; do
+        before=$(checksums "$file") && copy_files "$file" "$work/locked" && [ "$before" = "$(checksums "$file")" ] &&
+            [ "$before" = "$(checksums "$work/locked")" ] && return
+        sleep 1
+    done
+    return 1
+}
+
+backup() {
+    [ -s "$1" ] || fail "$1 is missing or empty"
+    scratch
+    if is_locked "$1" && copy_locked "$1"; then set -- "$work/locked"; fi
+    take_snapshot "$1"
+    rm -f "$work/locked"
     cat "$work/snapshot"
     rm "$work/snapshot"
 }
 
 query() {
     case $tool in
-    */sqlite3) "$tool" -bail -noheader -list "$1" "$2" ;;
+    */sqlite3) "$tool" -bail -noheader -list "$1" '.timeout 5000' "$2" ;;
     *) "$tool" -c 'import sqlite3, sys
 database = sqlite3.connect(sys.argv[1], isolation_level=None)
 for statement in sys.argv[2].split(";"):
@@ -61,9 +82,17 @@ copy_files() {
 # The file keeps its owner and mode.
 empty() { rm -f "$1-wal" "$1-shm" "$1-journal"; : >"$1"; }
 
+# The application may run as another user than the container's commands.
+create() {
+    mkdir -p "${1%/*}/"
+    empty "$1"
+    chown "$(stat -c %u:%g "${1%/*}/")" "$1" || :
+}
+
 # The copy is one transaction, so an error changes nothing. A signal can arrive after the commit.
 restore() {
     unchanged=yes
+    [ -e "$1" ] || create "$1"
     if is_damaged "$1"; then
         copy_files "$1" "$1.drkit-damaged"
         warn "$1 was damaged, and is kept as $1.drkit-damaged"

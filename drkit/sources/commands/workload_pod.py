@@ -150,7 +150,7 @@ class WorkloadPod:
         if server := re.match(rf"({'|'.join(SERVERS)}) (\d+\.\d+)", " ".join(report.texts("server"))):
             details = details.replace(server=server[1], series=server[2])
         warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
-        return details.replace(modules=report.texts("module"), warnings=warnings)
+        return details.replace(server_arguments=report.texts("argument"), warnings=warnings)
 
     def free_bytes(self) -> int | None:
         """Return the free space for a dump, or None if the container does not report it."""

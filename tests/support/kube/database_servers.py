@@ -7,7 +7,7 @@ import socket
 import struct
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -42,8 +42,8 @@ def use_programs(pod: CommandPod, prefix: Path) -> None:
 
 
 @contextmanager
-def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
-    options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
+def sql_server(pod: CommandPod, preset: str, data: Path, *settings: str) -> Iterator[None]:
+    options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}", *settings]
     if preset == "mysql":
         use_programs(pod, ensure_conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
         pod.run("mysqld", *options, "--initialize-insecure")
@@ -53,7 +53,10 @@ def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
             pytest.skip("MariaDB comes from Debian")
         root = ensure_debian_files("mariadb-10.11", MARIADB, "bookworm")
         use_programs(pod, root / "usr")
-        pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
+        for library in root.glob("lib/*-linux-gnu/*.so.*"):  # a sandbox sees only the installation under usr
+            with suppress(FileExistsError):
+                (root / "usr" / library.relative_to(root)).hardlink_to(library.resolve())
+        pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("usr/lib/*-linux-gnu")))
         options.append(f"--basedir={root}/usr")
         pod.run("mariadb-install-db", *options, "--auth-root-authentication-method=normal", "--skip-test-db")
     port = pod.env["MYSQL_PORT_NUMBER"] = str(free_port())
