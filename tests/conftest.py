@@ -266,4 +266,5 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Keep tests out of the user's state, where the id of an earlier lab's vault would refuse the next one."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        patch.setenv("DRKIT_INSTALL_SERVICE", "0")
         yield

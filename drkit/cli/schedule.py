@@ -39,6 +39,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("once", epilog=exit_codes_help(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
     group.command("archive", epilog=exit_codes_help(3, 12))(archive)
     group.command("show", epilog=exit_codes_help())(show)
+    group.command("install", epilog=exit_codes_help(16))(install)
     group.command("unit", epilog=exit_codes_help())(unit)
     app.add_typer(group, name="schedule")
 
@@ -202,17 +203,39 @@ def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
 
 
 @handle_errors
+def install(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Install and start the scheduler as a systemd service.
+
+    The service runs as the current user. Installing it needs root or sudo.
+    """
+    from drkit.common.errors import PreflightFailed
+    from drkit.service.schedule.install_service import install_schedule
+    from drkit.vault.site import read_own_config
+
+    result = install_schedule(*read_own_config(config_file))
+    if result.is_failure:
+        raise PreflightFailed(result.message, result.hint)
+    if as_json:
+        show_json(result)
+    else:
+        print_line(result.message)
+
+
+@handle_errors
 def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Print a systemd unit for the scheduler.
 
     The service runs as the current user.
     """
+    from drkit.service.schedule.install_service import find_volatile_setup
     from drkit.service.schedule.jobs import UNSCHEDULED_WARNING
     from drkit.service.schedule.systemd_unit import generate_unit
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
     text = generate_unit(config, file)
+    if problem := find_volatile_setup(config, file):
+        reporter().warn(f"{problem.message}: {problem.hint}")
     for name in config.unscheduled_vaults:
         print_notice(f"warning: {UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
     if as_json:

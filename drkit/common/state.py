@@ -42,6 +42,16 @@ def _ensure_private_dir(path: Path) -> Path:
     return path
 
 
+def is_in_memory(path: Path) -> bool:
+    """Return whether a path, which need not exist, is on a file system that a reboot empties."""
+    resolved, file_system = path.resolve(), ""
+    with suppress(OSError):
+        mounts = map(str.split, os.fsdecode(Path("/proc/self/mounts").read_bytes()).splitlines())
+        types = {Path(fields[1].replace("\\040", " ")): fields[2] for fields in mounts}
+        file_system = next((types[place] for place in (resolved, *resolved.parents) if place in types), "")
+    return file_system in {"tmpfs", "ramfs", "devtmpfs"}
+
+
 def write_durably(path: Path, text: str, *, mode: int = 0o600, like: Path | None = None) -> None:
     """Replace ``path`` atomically and sync it to disk.
 

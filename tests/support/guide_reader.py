@@ -78,6 +78,7 @@ kubectl() {{
         (self.home / self._failures).write_text("")
         prelude = f"{self.functions}\nset -o pipefail; trap 'echo $? >> ~/{self._failures}' ERR\n"
         env = {name: value for name, value in os.environ.items() if name.startswith(("DOCKER_", "DRKIT_LAB", "LANG"))}
+        env["DRKIT_INSTALL_SERVICE"] = "0"
         env |= {"HOME": str(self.home), "PATH": f"{Path(DRKIT).parent}:{os.environ['PATH']}", **self.environment}
         return subprocess.Popen(
             ["bash", "-c", prelude + script],

@@ -104,6 +104,7 @@ class Site:
         return {
             **inherited,
             "HOME": home,
+            "DRKIT_INSTALL_SERVICE": "0",
             "XDG_STATE_HOME": f"{home}/state",
             "XDG_CACHE_HOME": f"{home}/cache",
             **self.environment,
