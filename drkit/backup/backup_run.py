@@ -69,15 +69,22 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     uncovered, warnings = _find_uncovered(discovery, available, request.scope)
     report = BackupReport()
     with _read_only(available, reporter) if request.final else nullcontext():
-        if sources:
-            outcome = create_point(site, sources, SystemClock(), reporter, uncovered=uncovered, warnings=warnings)
-            report = _build_report(outcome)
-        if request.scope in {"", DATABASES}:
-            for archive in continuous_archives(site, reporter):
-                report = report.replace(continuous={**report.continuous, **archive.back_up()})
+        try:
+            if sources:
+                outcome = create_point(site, sources, SystemClock(), reporter, uncovered=uncovered, warnings=warnings)
+                report = _build_report(outcome)
+        except BackupFailed:
+            _back_up_streams(site, request, reporter)  # they have the last writes of a database that was dropped
+            raise
+        report = report.replace(continuous=_back_up_streams(site, request, reporter))
         if request.final and report.has_failures:
             raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
     return report
+
+
+def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> dict[str, StreamBackup]:
+    archives = continuous_archives(site, reporter) if request.scope in {"", DATABASES} else ()
+    return {name: result for archive in archives for name, result in archive.back_up().items()}
 
 
 def reopen_sources(config: Config) -> list[str]:

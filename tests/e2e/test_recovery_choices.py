@@ -14,7 +14,7 @@ import pytest
 
 from drkit.backup.accept_loss import accept_losses
 from drkit.common.config.sections import CnpgDatabase
-from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_streams
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
@@ -260,3 +260,13 @@ def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> 
     archiver.store_batch(even_if_idle=False)
     history.kill_archiver(lose_disk=True)
     assert history.restored() == [0, 1, 2]
+
+
+def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory) -> None:
+    history.kill_archiver()
+    before = history.write(1)
+    history.sql("drop database shop", database="postgres")
+    assert "drkit backup databases" in refusal(history, "its WAL ends before that", before).hint
+    with pytest.raises(BackupFailed):
+        history.back_up()
+    assert history.restored(before) == [0, 1]

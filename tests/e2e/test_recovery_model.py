@@ -204,11 +204,12 @@ class RecoveryModel(RuleBasedStateMachine):
 
     @rule()
     def back_up(self) -> None:
-        with suppress(BackupFailed):  # no configured database exists
+        try:
             assert not any(stream.error for stream in self.history.back_up().continuous.values())
-            self.has_base = True
-            self.note_archived()
-        self.is_streaming = False
+        except BackupFailed:
+            assert self.had_two_primaries or not any(_SOURCES[source] in self.databases for source in self.sources)
+        self.has_base, self.is_streaming = True, False
+        self.note_archived()
 
     @rule()
     def prune(self) -> None:
