@@ -22,6 +22,7 @@ from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_streams import configured_streams
 from drkit.steps.request import RestoreRequest
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -270,3 +271,17 @@ def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory
     with pytest.raises(BackupFailed):
         history.back_up()
     assert history.restored(before) == [0, 1]
+
+
+def test_a_bulk_load_with_minimal_wal_is_followed_by_a_base_backup(history: ServerHistory) -> None:
+    history.kill_archiver()
+    until(lambda: not history.sql("select active from pg_replication_slots"), every=0.05)
+    history.sql("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
+    for item, level, senders in ((1, "minimal", 0), (2, "replica", 10)):
+        history.sql(f"alter system set wal_level = {level}", f"alter system set max_wal_senders = {senders}")
+        history.stop(cleanly=True)
+        history.start(history.data)
+        history.write(item)
+    history.store_batch()
+    assert [history.back_up().continuous["shop"].base_backup for _ in range(2)] == [True, False]
+    assert history.restored() == [0, 1, 2]

@@ -82,7 +82,7 @@ class _Receiver:
         last = self.newest
         is_idle = last.commits and last.commits[1] >= last.xid and mark.xid == last.xid + COMMITS_PER_MARK
         self.idle_batches += 1 if is_idle and mark.sources == last.sources else IDLE_BATCHES
-        self.newest = mark.replace(diverged=last.diverged, successor=last.successor)
+        self.newest = mark.replace(diverged=last.diverged, successor=last.successor, lost_slots=last.lost_slots)
         self.pending.append((started, self.newest))
         self.chain.newest_mark.write(self.newest)
 
@@ -228,6 +228,8 @@ class WalArchiver:
                 self._archive.reporter.warn(f"{self._stream.name}: {reason}; a new chain starts; see: drkit status")
             elif chain.name != self._broken_chain:
                 segment = resume_segment(StoredSegments(chain.records), earlier[-1], mark, acknowledged)
+                has_lost_slot = not acknowledged and mark.timeline == earlier[-1].timeline
+                mark = mark.replace(lost_slots=earlier[-1].lost_slots + has_lost_slot)
         if segment is None:
             chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), ())
         chain.directory.mkdir(mode=0o700, parents=True)
@@ -341,6 +343,8 @@ def _leads_to(window: RecoveryWindow, chain: str, mark: WalMark) -> bool:
     """Require a new base backup after a failover that discarded WAL: the WAL before it could not be compared."""
     if (window.record.chain, window.timeline) != (chain, mark.timeline) or window.marks[-1].lsn < mark.lsn:
         return False
+    if window.base.start.lost_slots != mark.lost_slots:
+        return False
     timelines = range(window.base.end.timeline, mark.timeline)
     return all(mark.includes(old) for record in window.records for old in record.marks if old.timeline in timelines)
 
@@ -415,11 +419,11 @@ def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
 
 
 def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    """Take a base backup as soon as a gap or a failover has left the new WAL without one."""
-    spool, covered = WalSpool(archive, stream.name), ("", 0)
+    """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
+    spool, covered = WalSpool(archive, stream.name), ("", 0, 0)
     while True:
         status = spool.last_attempt.read()
-        current = (status.chain, status.mark.timeline) if status.mark else covered
+        current = (status.chain, status.mark.timeline, status.mark.lost_slots) if status.mark else covered
         try:
             if current != covered:
                 back_up_stream(archive, stream)

@@ -67,6 +67,9 @@ class WalMark(Value):
     """The later timeline on which another host of the connection string was found running."""
     diverged: bool = False
     """Whether the server has sent other WAL than the previous chain has at the same position."""
+    lost_slots: _Number = 0
+    """How often the chain has found its slot removed. Without one, the server may have run with ``wal_level =
+    minimal``, and no recovery gets past that."""
 
     @property
     def segment(self) -> int:
