@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -17,7 +18,7 @@ import pytest
 from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.common.clock import format_timestamp
 from drkit.common.config.loader import load_config
-from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
+from drkit.common.errors import BackupFailed, SourceFailed, Stalled, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
@@ -311,6 +312,19 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     assert accepted.recover() == []
     assert "data may be missing" in accepted.warnings[-1]
     assert shop.recovery(only=("manifests",)).recover() == []
+
+
+def test_a_base_backup_that_hangs_is_ended(shop: Shop) -> None:
+    config = shop.archive.config.model_copy(update={"stall_timeout": 1})
+    vault = open_vaults(config)["databases"]
+    vault.create()
+    archive = replace(shop.archive, config=config, vaults={**shop.archive.vaults, "databases": vault})
+    checkpointer = shop.sql("select pid from pg_stat_activity where backend_type = 'checkpointer'")
+    os.kill(checkpointer, signal.SIGSTOP)
+    shop.stack.callback(os.kill, checkpointer, signal.SIGCONT)
+    with pytest.raises(Stalled):
+        back_up_stream(archive, shop.stream)
+    assert not vault.archives()
 
 
 def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Shop) -> None:

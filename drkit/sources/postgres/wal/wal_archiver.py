@@ -24,6 +24,7 @@ from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, Source
 from drkit.common.streams import PipeReader, TeeReader, background_stream
 from drkit.common.tar import read_tar
 from drkit.common.waiting import poll
+from drkit.common.watchdog import Watchdog
 from drkit.sources.postgres.client.database_access import LocalDumpProcess
 from drkit.sources.postgres.wal.replication import COMMITS_PER_MARK, Connection, Heartbeat, SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.wal_archive import WalArchive
@@ -386,8 +387,9 @@ def _store_base(
         try:
             running = LocalDumpProcess(child, stream.name, "pg_basebackup")
             with background_stream(copy_and_save_manifest, running.abort, running.finish) as output:
-                name = archive.new_name("base")
-                return archive.vaults[vault].store(name, output, file_name="base.tar", progress=task.update)
+                name, store = archive.new_name("base"), archive.vaults[vault].store
+                watchdog = Watchdog(archive.config.stall_timeout)  # all dumps wait for this vault
+                return watchdog.run_here(lambda: store(name, output, file_name="base.tar", progress=task.update))
         finally:
             process.stop(child)
 
