@@ -14,7 +14,8 @@ import pytest
 
 from drkit.backup.accept_loss import accept_losses
 from drkit.common.config.sections import CnpgDatabase
-from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
+from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
+from drkit.common.streams import MemoryStream
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_streams
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
@@ -285,3 +286,17 @@ def test_a_bulk_load_with_minimal_wal_is_followed_by_a_base_backup(history: Serv
     history.store_batch()
     assert [history.back_up().continuous["shop"].base_backup for _ in range(2)] == [True, False]
     assert history.restored() == [0, 1, 2]
+
+
+def test_a_damaged_batch_costs_only_the_commits_from_it_on(history: ServerHistory) -> None:
+    for item in (1, 2):
+        history.write(item)
+        history.store_batch()
+    history.kill_archiver(lose_disk=True)
+    last = history.archive.read().records[-1]
+    history.vaults["wal"].delete([last.name])
+    with MemoryStream(b"x" * last.size) as content:
+        history.archive.store(last, content)
+    with pytest.raises(VerificationFailed, match="checksum") as failure:
+        history.restored()
+    assert history.restored(offered_times(failure.value)[0]) == [0, 1]

@@ -110,6 +110,8 @@ class _Recovery:
     def __init__(self, archive: WalArchive, window: RecoveryWindow, at: datetime) -> None:
         self._archive, self._window, self._at = archive, window, at
         self._before, self._after = window.marks_around(at)
+        if self._before.time == at:  # the WAL after the mark may be damaged
+            self._after = self._before
         self._server, self._stop = self._before.server, self._before.floor
         self._optional = {
             **self._server.settings,
@@ -150,9 +152,7 @@ class _Recovery:
         history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
         (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
         names = {mark.segment_name(number): number for number in range(first, mark.segment + 1)}
-        for name in names:
-            (segments / name).touch()
-        _download(self._archive, self._window, list(names), directory)
+        self._download(list(names), directory)
         reader = WalReader(segments, names, mark)
         self._stop = self._find_stop(reader)
         if self._relocates:
@@ -163,6 +163,27 @@ class _Recovery:
                 os.truncate(segments / name, mark.segment_bytes)
             else:
                 (segments / name).unlink()
+
+    def _download(self, names: Sequence[str], directory: Path) -> None:
+        window = self._window
+        with process.thread_pool(1, "download") as background:
+            base_backups = background.submit(_fetch_base_backups, self._archive, window, directory)
+            try:
+                self._fetch_intact(window.records, names, directory / SEGMENTS)
+            except NoSuchPoint:  # the archiver has merged its batches in the meantime
+                records = [record for record in self._archive.read().records if record.chain == window.record.chain]
+                records += [record for record in window.records if record.directory]
+                self._fetch_intact(records, names, directory / SEGMENTS)
+            base_backups.result()
+
+    def _fetch_intact(self, records: Sequence[WalRecord], names: Sequence[str], directory: Path) -> None:
+        """Do without a damaged archive if others have its WAL, or if the recovery ends before it."""
+        while damaged := _fetch_segments(self._archive, records, names, directory):
+            records, error = [record for record in records if record.name not in damaged], damaged[min(damaged)]
+            end = StoredSegments(records).end_from(self._window.base.start.segment, self._after)
+            if end < self._after.lsn:
+                raise VerificationFailed(error.message, self._damage(end).hint) from error
+            self._archive.reporter.warn(f"recovering without a damaged archive: {error.message}")
 
     def _find_stop(self, reader: WalReader) -> int:
         """Return the end of the last commit at or before the time."""
@@ -234,33 +255,32 @@ def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed,
     return stack.enter_context(start_scratch_server(server.major, config, staging, reporter, seed))
 
 
-def _download(archive: WalArchive, window: RecoveryWindow, names: Sequence[str], directory: Path) -> None:
-    def fetch_segments(records: Sequence[WalRecord]) -> None:
-        stored, needed = StoredSegments(records), dict[str, set[str]]()
-        for name in names:
-            for record in stored.records_for(name):
-                needed.setdefault(record.name, set()).add(name)
+def _fetch_base_backups(archive: WalArchive, window: RecoveryWindow, directory: Path) -> None:
+    parents = [record for record in window.records if record.name == window.base.parent]
+    for name, record in zip((FULL, INCREMENTAL), (*parents, window.record), strict=False):
+        with archive.open(record) as reader:
+            unpack_base_backup(reader, directory / name)
 
-        def fetch(record: WalRecord) -> None:
-            _unpack_pieces(archive, record, needed[record.name], directory / SEGMENTS)
 
-        with process.thread_pool(_PARALLEL_DOWNLOADS, "download") as pool:
-            list(pool.map(fetch, (record for record in reversed(records) if record.name in needed)))
+def _fetch_segments(
+    archive: WalArchive, records: Sequence[WalRecord], names: Sequence[str], directory: Path
+) -> dict[str, VerificationFailed]:
+    """Replace the segments, and return the error of each damaged record. With any, the segments are unusable."""
+    stored, needed, damaged = StoredSegments(records), dict[str, set[str]](), {}
+    for name in names:
+        (directory / name).write_bytes(b"")
+        for record in stored.records_for(name):
+            needed.setdefault(record.name, set()).add(name)
 
-    def fetch_base_backups() -> None:
-        parents = [record for record in window.records if record.name == window.base.parent]
-        for name, record in zip((FULL, INCREMENTAL), (*parents, window.record), strict=False):
-            with archive.open(record) as reader:
-                unpack_base_backup(reader, directory / name)
-
-    with process.thread_pool(1, "download") as background:
-        base_backups = background.submit(fetch_base_backups)
+    def fetch(record: WalRecord) -> None:
         try:
-            fetch_segments(window.records)
-        except NoSuchPoint:  # the archiver has merged its batches in the meantime
-            local = [record for record in window.records if record.directory]
-            fetch_segments([*(item for item in archive.read().records if item.chain == window.record.chain), *local])
-        base_backups.result()
+            _unpack_pieces(archive, record, needed[record.name], directory)
+        except VerificationFailed as error:
+            damaged[record.name] = error
+
+    with process.thread_pool(_PARALLEL_DOWNLOADS, "download") as pool:
+        list(pool.map(fetch, (record for record in reversed(records) if record.name in needed)))
+    return damaged
 
 
 def _unpack_pieces(archive: WalArchive, record: WalRecord, needed: set[str], directory: Path) -> None:
