@@ -21,6 +21,7 @@ from drkit.sources.postgres.wal import replication, wal_streams
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.wal_verification import verify_time
 from drkit.steps.request import RestoreRequest
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
 from tests.support.waiting import until
@@ -300,3 +301,10 @@ def test_a_damaged_batch_costs_only_the_commits_from_it_on(history: ServerHistor
     with pytest.raises(VerificationFailed, match="checksum") as failure:
         history.restored()
     assert history.restored(offered_times(failure.value)[0]) == [0, 1]
+
+
+def test_a_prepared_transaction_does_not_block_the_verification(history: ServerHistory) -> None:
+    history.sql("begin; truncate items; prepare transaction 'locking'")
+    history.store_batch()
+    windows = history.archive.read().windows
+    assert verify_time(history.archive, windows, windows[-1].end) == []

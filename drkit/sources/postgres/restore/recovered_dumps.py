@@ -53,10 +53,8 @@ def dump_database(server: RecoveredServer, source: str, name: str, directory: Pa
     try:
         with scratch.dsn(server.login).connect() as session:  # closing a database often precedes its removal
             session.execute(sql.SQL("alter database {} allow_connections true").format(sql.Identifier(name)))
+        server.roll_back_prepared(name)
         with scratch.dsn(name).connect() as session:
-            # They have not committed, and their locks would block the dump.
-            for (gid,) in session.execute("select gid from pg_prepared_xacts where database = current_database()"):
-                session.execute(sql.SQL("rollback prepared {}").format(gid))
             unlogged = ", ".join(table for (table,) in session.execute(_LIST_UNLOGGED_TABLES))
     except psycopg.Error as error:
         raise SourceFailed(f"the recovered database failed: {public_reason(str(error))}") from None

@@ -64,6 +64,14 @@ class RecoveredServer:
     has_own_locales: bool
     can_be_cloned: bool
 
+    def roll_back_prepared(self, database: str) -> None:
+        """End a database's prepared transactions. They have not committed, and their locks would block readers."""
+        from psycopg import sql  # noqa: PLC0415 - slow import
+
+        with self.scratch.dsn(database).connect() as session:
+            for (gid,) in session.execute("select gid from pg_prepared_xacts where database = current_database()"):
+                session.execute(sql.SQL("rollback prepared {}").format(gid))
+
 
 def require_recoverable(config: Config, server: ServerProfile) -> None:
     """Raise ``PreflightFailed`` unless this machine can run the server's files."""

@@ -119,6 +119,7 @@ def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: da
             commits, problems = _compare_commits(session, window.marks_around(time)[0])
             databases = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
         for database in databases:
+            recovered.roll_back_prepared(database)
             with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
                 fingerprints.prepare_session(session)
                 session.execute("set enable_indexonlyscan = off")
@@ -199,6 +200,7 @@ def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence
         recover(archive, windows_for(windows, dump.time)[0], dump.time) as recovered,
         closing(PsycopgSession(recovered.scratch.dsn(dump.database).connect())) as session,
     ):
+        recovered.roll_back_prepared(dump.database)
         fingerprints.prepare_session(session)
         details = dump.details
         if not recovered.has_own_locales:  # amounts of money are printed differently
