@@ -6,13 +6,14 @@ import platform
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.backup.accept_loss import accept_losses
+from drkit.common.clock import SystemClock
 from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
@@ -308,3 +309,13 @@ def test_a_prepared_transaction_does_not_block_the_verification(history: ServerH
     history.store_batch()
     windows = history.archive.read().windows
     assert verify_time(history.archive, windows, windows[-1].end) == []
+
+
+def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
+    history: ServerHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SystemClock, "now", lambda _: datetime.now(UTC) + timedelta(seconds=100))
+    history.back_up()
+    history.write(1)
+    history.store_batch()
+    assert history.restored() == [0, 1]

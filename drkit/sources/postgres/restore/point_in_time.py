@@ -7,7 +7,7 @@ would give less than the user has asked for is a loss, and ``PointInTimeRecovery
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -21,6 +21,7 @@ from drkit.common.redaction import mask
 from drkit.common.watchdog import Watchdog
 from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails
 from drkit.sources.postgres.restore import recovered_dumps
+from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.wal_history import (
     MAX_LAG_SECONDS,
@@ -251,13 +252,22 @@ class PointInTimeRecovery:
             names |= {entry.name for entry in newest.sources if entry.name.startswith(f"{history.source}/")}
         if not names or names - self._dumps.keys():
             return None
-        name = min(names, key=lambda name: self._dumps[name].time)
-        dump = self._dumps[name]
-        if history.last_seen and dump.time > history.last_seen:
-            verifier = signing.load_verifier(self._archive.config)
-            for entry in open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier).sources:
-                if entry.name == name and (identity := DumpDetails.of(entry).server_identity).isdigit():
-                    return replace(dump, system=identity)
+        for name in names:
+            if history.last_seen and self._dumps[name].time > history.last_seen:
+                self._dumps[name] = self._as_seen_by_server(name)
+        return min((self._dumps[name] for name in names), key=lambda dump: dump.time)
+
+    def _as_seen_by_server(self, source: str) -> DumpChoice:
+        """Add the server's identity and time: if its clock is behind, a dump only seems newer than the WAL."""
+        dump, verifier = self._dumps[source], signing.load_verifier(self._archive.config)
+        descriptor = open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier)
+        for details in (DumpDetails.of(entry) for entry in descriptor.sources if entry.name == source):
+            if details.server_identity.isdigit():
+                dump = replace(dump, system=details.server_identity)
+            with suppress(KeyError, ValueError, TypeError):  # a standby reports no time
+                lag = dump.time - datetime.fromisoformat(details.snapshot["time"])
+                if 0 < lag.total_seconds() <= MAX_SKEW_SECONDS:
+                    return replace(dump, time=dump.time - lag)
         return dump
 
     def _recover_server(self, subjects: Sequence[_Subject], *, physical: bool) -> list[Descriptor]:
