@@ -319,3 +319,12 @@ def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
     history.write(1)
     history.store_batch()
     assert history.restored() == [0, 1]
+
+
+def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerHistory) -> None:
+    history.kill_archiver()
+    (history.data / "pg_hba.conf").write_text("local shop,replication all trust\nlocal all all password\n")
+    loaded = history.sql("select pg_conf_load_time()")
+    history.sql("select pg_reload_conf()")
+    until(lambda: history.sql("select pg_conf_load_time()") > loaded, every=0.05)
+    assert not history.wal.back_up()["shop"].error

@@ -69,7 +69,7 @@ select name, reset_val from pg_settings where reset_val <> boot_val and length(r
    and not exists (select from pg_db_role_setting, unnest(setconfig) as item where starts_with(item, name || '=')
                       and setdatabase = (select oid from pg_database where datname = current_database()))"""
 _LIMITS = ("max_prepared_transactions", "max_locks_per_transaction", "max_replication_slots")
-_REFUSED = re.compile(r"pg_hba\.conf|permission denied|must be superuser|authentication failed")
+_REFUSED = re.compile(r"pg_hba\.conf|permission denied|must be superuser|authentication failed|no password supplied")
 _OUTPUT_SETTINGS = frozenset(
     {"TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config", "search_path"}
     | {"lc_monetary", "lc_numeric", "lc_time"}
