@@ -6,22 +6,26 @@ import platform
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.backup.accept_loss import accept_losses
+from drkit.common.clock import SystemClock
 from drkit.common.config.sections import CnpgDatabase
-from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
+from drkit.common.streams import MemoryStream
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_streams
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.wal_verification import verify_time
 from drkit.steps.request import RestoreRequest
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -260,3 +264,67 @@ def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> 
     archiver.store_batch(even_if_idle=False)
     history.kill_archiver(lose_disk=True)
     assert history.restored() == [0, 1, 2]
+
+
+def test_a_backup_without_any_dump_still_archives_the_wal(history: ServerHistory) -> None:
+    history.kill_archiver()
+    before = history.write(1)
+    history.sql("drop database shop", database="postgres")
+    assert "drkit backup databases" in refusal(history, "its WAL ends before that", before).hint
+    with pytest.raises(BackupFailed):
+        history.back_up()
+    assert history.restored(before) == [0, 1]
+
+
+def test_a_bulk_load_with_minimal_wal_is_followed_by_a_base_backup(history: ServerHistory) -> None:
+    history.kill_archiver()
+    until(lambda: not history.sql("select active from pg_replication_slots"), every=0.05)
+    history.sql("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
+    for item, level, senders in ((1, "minimal", 0), (2, "replica", 10)):
+        history.sql(f"alter system set wal_level = {level}", f"alter system set max_wal_senders = {senders}")
+        history.stop(cleanly=True)
+        history.start(history.data)
+        history.write(item)
+    history.store_batch()
+    assert [history.back_up().continuous["shop"].base_backup for _ in range(2)] == [True, False]
+    assert history.restored() == [0, 1, 2]
+
+
+def test_a_damaged_batch_costs_only_the_commits_from_it_on(history: ServerHistory) -> None:
+    for item in (1, 2):
+        history.write(item)
+        history.store_batch()
+    history.kill_archiver(lose_disk=True)
+    last = history.archive.read().records[-1]
+    history.vaults["wal"].delete([last.name])
+    with MemoryStream(b"x" * last.size) as content:
+        history.archive.store(last, content)
+    with pytest.raises(VerificationFailed, match="checksum") as failure:
+        history.restored()
+    assert history.restored(offered_times(failure.value)[0]) == [0, 1]
+
+
+def test_a_prepared_transaction_does_not_block_the_verification(history: ServerHistory) -> None:
+    history.sql("begin; truncate items; prepare transaction 'locking'")
+    history.store_batch()
+    windows = history.archive.read().windows
+    assert verify_time(history.archive, windows, windows[-1].end) == []
+
+
+def test_a_server_whose_clock_is_behind_is_not_restored_from_its_dump(
+    history: ServerHistory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SystemClock, "now", lambda _: datetime.now(UTC) + timedelta(seconds=100))
+    history.back_up()
+    history.write(1)
+    history.store_batch()
+    assert history.restored() == [0, 1]
+
+
+def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerHistory) -> None:
+    history.kill_archiver()
+    (history.data / "pg_hba.conf").write_text("local shop,replication all trust\nlocal all all password\n")
+    loaded = history.sql("select pg_conf_load_time()")
+    history.sql("select pg_reload_conf()")
+    until(lambda: history.sql("select pg_conf_load_time()") > loaded, every=0.05)
+    assert not history.wal.back_up()["shop"].error
