@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from drkit.backup.renamed_sources import current_names
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
@@ -45,15 +46,17 @@ def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff
         raise NoSuchPoint(f"no source of {later.id} has another backup to compare", "list the points: drkit points")
     changes: list[PointDifference] = []
     for pair in compared:
-        changes += _diff_pair(site, catalog.find(pair.old), catalog.find(pair.new), pair.sources, reporter)
+        names = {name: current for name, current in current_names(points).items() if current in pair.sources}
+        changes += _diff_pair(site, catalog.find(pair.old), catalog.find(pair.new), names, reporter)
     return PointDiff(compared=compared, changes=tuple(changes))
 
 
 def pair_backups(points: Sequence[Point], expected: ExpectedSources) -> tuple[ComparedPoints, ...]:
     """Return, for each source, the two newest points that have it or would have had it. Points are newest first."""
-    names = {point.id: {source.name for source in point.sources} for point in points}
+    current = current_names(points)
+    names = {point.id: {current[source.name] for source in point.sources} for point in points}
     pairs: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    for name, source in sorted({source.name: source for point in points for source in point.sources}.items()):
+    for name, source in sorted({current[source.name]: source for point in points for source in point.sources}.items()):
         match [point.id for point in points if name in names[point.id] or is_removed(source, [point], expected)]:
             case [new, old, *_] if name in names[old] | names[new]:
                 pairs[old, new].append(name)
@@ -61,14 +64,17 @@ def pair_backups(points: Sequence[Point], expected: ExpectedSources) -> tuple[Co
 
 
 def _diff_pair(
-    site: Site, old: Point, new: Point, names: Collection[str], reporter: Reporter
+    site: Site, old: Point, new: Point, names: Mapping[str, str], reporter: Reporter
 ) -> Iterator[PointDifference]:
     def read(point: Point) -> Descriptor:
         descriptor = open_descriptor(point, site.vaults, site.verifier)
         return descriptor.replace(sources=tuple(source for source in descriptor.sources if source.name in names))
 
+    def renamed(descriptor: Descriptor) -> Descriptor:
+        return descriptor.replace(sources=tuple(entry.replace(name=names[entry.name]) for entry in descriptor.sources))
+
     before, after = read(old), read(new)
-    yield from diff_descriptors(old.with_best_copies(before), new.with_best_copies(after))
+    yield from diff_descriptors(renamed(old.with_best_copies(before)), renamed(new.with_best_copies(after)))
     yield from diff_archives(
         before.replace(sources=tuple(old.usable(before.sources))),
         after.replace(sources=tuple(new.usable(after.sources))),

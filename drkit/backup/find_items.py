@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from drkit.backup.read_backup import read_backup
+from drkit.backup.renamed_sources import current_names
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_size
@@ -65,14 +66,17 @@ def find_items(site: Site, pattern: str, reporter: Reporter) -> FoundItems:
     catalog.find("latest")
     search = _Search(site, pattern, reporter, [problem.message for problem in catalog.problems])
     backups: dict[str, list[SelectedSource]] = {}
+    current = current_names(catalog.points)
     for point in catalog.points:
         for source in point.restorable_sources:
-            backups.setdefault(source.name, []).append(SelectedSource(source, point))
+            backups.setdefault(current[source.name], []).append(SelectedSource(source, point))
     found: list[FoundItem] = []
     expected = expected_sources(site.config)
     with reporter.task(f"searching {len(catalog.points)} recovery points"):
         for of_source in backups.values():
-            without = [point for point in catalog.points if is_removed(of_source[0].source, [point], expected)]
+            having = {backup.point.id for backup in of_source}
+            others = (point for point in catalog.points if point.id not in having)
+            without = [point for point in others if is_removed(of_source[0].source, [point], expected)]
             listings = [*search.list_backups(of_source), *(_Listing(point, {}) for point in without)]
             found += _trace_items(sorted(listings, key=lambda listing: catalog.points.index(listing.point)))
     return FoundItems(items=tuple(sorted(found, key=lambda item: item.name)), not_searched=tuple(search.problems))

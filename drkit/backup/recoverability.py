@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from cronsim import CronSim, CronSimError
 
+from drkit.backup.renamed_sources import current_names
 from drkit.common.config.model import Config
 from drkit.common.config.sections import SOURCE_GROUPS, source_matches, source_names
 from drkit.common.values import Timestamp, Value
@@ -93,6 +94,7 @@ def assess_recoverability(
     configured = expected_sources(config)
     known = {source.name for point in catalog.points for source in point.summary.complete_sources}
     known |= {source.name for point in catalog.points[:1] for source in point.summary.sources}
+    known = {current for name, current in current_names(catalog.points).items() if name in known}
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
     expected = {name for entry in config.databases for name in source_names(entry)}
     known |= {name for name in expected if not any(source_matches(known_name, name) for known_name in known)}

@@ -47,7 +47,7 @@ def new_names(old: Collection[str], restore_id: str, *, replace: bool) -> dict[s
     """
     if replace:
         return {name: name for name in old}
-    stems = {name: _stem(name) for name in old}
+    stems = {name: original_name(name) for name in old}
     all_stems = list(stems.values())
     return {
         # Use the stem only if it collides with no other name or stem.
@@ -58,7 +58,7 @@ def new_names(old: Collection[str], restore_id: str, *, replace: bool) -> dict[s
     }
 
 
-def _stem(name: str) -> str:
+def original_name(name: str) -> str:
     """Strip the suffix added by an earlier restore."""
     match = _SUFFIX.fullmatch(name)
     return match[1] if match else name

@@ -91,6 +91,11 @@ class ServerFiles(SourceKind[ServerFilesDetails]):
         extra, vaults = tuple(call.config.server_files.extra), call.config.cluster.vaults
         return [ServerFilesSource(node, extra if node in call.servers else (), vaults=vaults) for node in call.nodes]
 
+    def original_name(self, source: str) -> str:
+        from drkit.providers.naming import original_name
+
+        return original_name(source)
+
     def read_cluster_token(self, entry: SourceEntry, vaults: Mapping[str, Vault]) -> str:
         from drkit.sources.k3s.server_files import read_stored_token
 
