@@ -56,6 +56,7 @@ def backup(
 ) -> None:
     """Back up the cluster or database as a signed recovery point."""
     from drkit.backup import backup_run
+    from drkit.restore.previous_restores import find_unadopted
     from drkit.vault.site import open_site
 
     if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
@@ -66,6 +67,8 @@ def backup(
     site = open_site(config_file, claim_name=True)
     request = backup_run.BackupRequest(scope=what or "", final=final)
     with reporter() as progress:
+        if restored := find_unadopted(site.config):  # no refusal: the old servers or other sources may still be in use
+            progress.warn(f"the cluster has moved to {restored.plan.target}; to back it up there, run: drkit adopt")
         report = backup_run.backup(site, request, confirm_by_name(site, confirm), progress)
     if as_json:
         show_json(report)

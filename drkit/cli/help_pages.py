@@ -22,7 +22,7 @@ from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 _COMMAND_GROUPS = {
     "Set up": "init check keys",
     "Back up": "backup verify points find prune accept-loss vault",
-    "Restore": "restore restore-table extract teardown runbook",
+    "Restore": "restore restore-table extract adopt teardown runbook",
     "Rehearse": "rehearse drill audit",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",
 }
@@ -32,7 +32,8 @@ _OPTION_GROUPS = {
         "Where to restore": "--to --namespace",
         "Safety": "--plan --resume --strict --confirm --accept-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
-        "Rarely needed": "--from-vault --expect-point",
+        "On a new machine": "--escrow --identity",
+        "Rarely needed": "--from-vault --expect-point --no-adopt",
     },
 }
 _COMMON_OPTIONS = {"Common options": "--config --json --verbose --debug --help"}

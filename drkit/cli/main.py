@@ -11,6 +11,7 @@ import typer
 
 from drkit import __version__
 from drkit.cli import (
+    adopt,
     audit,
     backup,
     check,
@@ -47,6 +48,7 @@ backup.add_to(app)
 points.add_to(app)
 verify.add_to(app)
 restore.add_to(app)
+adopt.add_to(app)
 rehearse.add_to(app)
 vault.add_to(app)
 status.add_to(app)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +18,7 @@ from drkit.cli.common import (
     handle_errors,
     print_line,
     print_lines,
+    repeat_config_in_hints,
     reporter,
     show_json,
 )
@@ -23,6 +27,7 @@ from drkit.cli.restore_options import (
     AtOption,
     ExpectPointOption,
     FromVaultOption,
+    IdentityOption,
     ModeOption,
     NamespaceOption,
     OnlyOption,
@@ -38,6 +43,7 @@ from drkit.cli.restore_options import (
     parse_restore_time,
     parse_taken,
 )
+from drkit.common.errors import UsageError
 from drkit.common.text_format import printable
 
 
@@ -51,6 +57,7 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def restore(
+    ctx: typer.Context,
     to: TargetOption = "",
     only: OnlyOption = None,
     path: PathOption = None,
@@ -86,11 +93,23 @@ def restore(
     switch_off: Annotated[
         bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
     ] = False,
+    escrow: Annotated[
+        Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
+    ] = None,
+    identity: IdentityOption = None,
+    no_adopt: Annotated[
+        bool, typer.Option("--no-adopt", help="Leave drkit.yaml as it is, and take no backup of the new cluster.")
+    ] = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
+    started = time.monotonic()
+    if escrow:  # before the imports, which take seconds on a new machine
+        if config_file:
+            raise UsageError("--escrow and --config cannot be combined")
+        reporter().note(f"opening {escrow}")
     from drkit.restore.request_checks import check_options
     from drkit.steps.request import RestoreRequest, parse_paths
     from drkit.vault.site import open_site
@@ -115,22 +134,29 @@ def restore(
         old_is_dead=old_is_dead,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
-    if not to:
-        raise missing_target_error(config_file)
-    site = open_site(config_file)
-    with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
-        from drkit.cli.restore_output import reporting, show_plan, show_report
-        from drkit.restore import open_backups, run
+    with ExitStack() as stack:
+        if escrow:
+            from drkit.cli.restore_escrow import open_configuration, open_identity
 
-        open_backups.import_restorers()
-    if plan:
-        with reporter() as progress:
-            preview = (run.preview_resume if resume else run.preview_restore)(site, request, progress)
-        show_plan(preview, as_json=as_json)
-    else:
+            identity = open_identity(escrow, identity, stack)
+            config_file = open_configuration(escrow, identity, confirm, stack, temporary=plan or not to)
+            repeat_config_in_hints(ctx, config_file if to and not plan else None)
+        if not to:
+            raise missing_target_error(config_file)
+        site = dataclasses.replace(open_site(config_file), started=started)
+        with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
+            from drkit.cli.restore_output import adopt_if_due, reporting, show_plan, show_report
+            from drkit.restore import open_backups, run
+
+            open_backups.import_restorers()
+        if plan:
+            with reporter() as progress:
+                preview = (run.preview_resume if resume else run.preview_restore)(site, request, progress)
+            show_plan(preview, as_json=as_json)
+            return
         with reporting(site, confirm) as (ask, progress_bars):
             report = (run.resume if resume else run.restore)(site, request, ask, progress_bars)
-        show_report(report, as_json=as_json)
+        show_report(report if no_adopt else adopt_if_due(site, report, identity), as_json=as_json)
 
 
 @handle_errors
@@ -223,6 +249,7 @@ def teardown(
     """
     from drkit.cli.restore_output import reporting
     from drkit.restore.teardown import tear_down
+    from drkit.setup.adoption.switch_config import revert_config
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
@@ -230,6 +257,11 @@ def teardown(
         if confirm:  # a wrong name also stops the removal of a rehearsal
             ask("")
         result = tear_down(site, to, ask, progress)
+        if revert_config(site.file, result.restore):
+            progress.warn(
+                f"{site.file} names the old servers again, but the newest backups are of the deleted cluster:"
+                " back up the old one, or restore with --at and a time before that restore"
+            )
     if as_json:
         show_json(result)
         return

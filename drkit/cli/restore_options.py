@@ -77,6 +77,9 @@ ExpectPointOption = Annotated[
     list[str] | None,
     typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
 ]
+IdentityOption = Annotated[
+    Path | None, typer.Option("--identity", metavar="FILE", help="The private key that opens the escrow bundle.")
+]
 PlanOption = Annotated[bool, typer.Option("--plan", help="Only show the steps. Exit with 16 if they would be refused.")]
 StrictOption = Annotated[
     bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")

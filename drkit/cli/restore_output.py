@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
+from pathlib import Path
 
 import typer
 
@@ -15,6 +16,7 @@ from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
+from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_report
 from drkit.restore.restore_report import PlanPreview, RestoreReport
 from drkit.steps.request import RestoreMode
@@ -72,6 +74,16 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
         lines += [f"  ! {printable(line)}" for line in refusal.message.splitlines()]
         lines += [f"    hint: {printable(line)}" for line in refusal.hint.splitlines()]
     return lines
+
+
+def adopt_if_due(site: Site, report: RestoreReport, identity: Path | None) -> RestoreReport:
+    """Adopt the new cluster if the restore has moved the traffic to it."""
+    if NOT_ADOPTED not in report.adoption:
+        return report
+    from drkit.setup.adoption.adopt_cluster import adopt_after_restore
+
+    with reporter() as progress:
+        return adopt_after_restore(site.file, report, identity, progress)
 
 
 def show_report(report: RestoreReport, *, as_json: bool) -> None:

@@ -123,6 +123,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
     from drkit.common.errors import DrkitError
     from drkit.service.monitor import prometheus
     from drkit.service.read_status import read_status
+    from drkit.vault.site import open_site
 
     assessment, _ = read_status(site, reporter())
     with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
@@ -130,6 +131,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
         while True:
             process.pause(interval)
             try:
+                site = open_site(site.file, lock_wait=_LOCK_SECONDS, uses_records=True)  # it may have changed
                 assessment, _ = read_status(site, progress)
             except DrkitError as error:
                 progress.warn(error.message)

@@ -15,7 +15,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.text_format import printable
 
 _CHANGE_OF_DIRECTORY = re.compile(r"(?<![^\s`])cd ")
-_NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --config\b")
+_NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --(?:config|escrow)\b")
 
 _active: list[tuple[Path, Mapping[str, bool]]] = []
 """Not a context variable, because worker threads print warnings too."""

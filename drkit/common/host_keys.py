@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from drkit.common import process
+from drkit.common import process, state
 from drkit.common.errors import ConfigurationError, HostKeyError, VaultUnreachable
 
 if TYPE_CHECKING:
@@ -85,6 +86,23 @@ def trusted_host_keys(host: str, port: int, file: Path | None) -> tuple[HostKey,
 def has_host_authority(host: str, port: int, file: Path | None) -> bool:
     """Return whether known_hosts has a ``@cert-authority`` line for the host."""
     return any(line.lstrip().startswith("@cert-authority") for line in _known_lines(host, port, file).splitlines())
+
+
+def write_known_hosts(
+    file: Path, keys: Mapping[str, Sequence[str]], port: int, *, others: Iterable[Path | None]
+) -> None:
+    """Write a file that trusts exactly ``keys`` for their hosts, and for other hosts what the files ``others`` trust.
+
+    None stands for the user's own known_hosts.
+    """
+    lines: list[str] = []
+    for other in filter(Path.exists, (path or Path.home() / ".ssh/known_hosts" for path in others)):
+        found = (line.split() for host in keys for line in _find_host(host, port, other).splitlines())
+        stale = [words[:3] for words in found if "@revoked" not in words]
+        lines += [line for line in other.read_text("utf-8", "replace").splitlines() if line.split()[:3] not in stale]
+    for host, trusted in keys.items():
+        lines += [f"{host if port == SSH_PORT else f'[{host}]:{port}'} {key}" for key in trusted]
+    state.write_durably(file, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
 
 
 def _known_lines(host: str, port: int, file: Path | None) -> str:

@@ -62,11 +62,6 @@ class ProvisionedServer:
     has_bootstrap_key: bool = False
     provider_id: str = ""
 
-    def known_hosts(self, port: int = SSH_PORT) -> str:
-        """Return the server's lines for a known_hosts file."""
-        host = self.address if port == SSH_PORT else f"[{self.address}]:{port}"
-        return "".join(f"{host} {key}\n" for key in self.host_keys)
-
 
 @dataclass(frozen=True)
 class ProvisionedLoadBalancer:

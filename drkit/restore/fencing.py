@@ -98,6 +98,11 @@ class MovedTraffic(StepResult):
     is_new_entry: bool = False
     """No user knows these addresses yet."""
 
+    @property
+    def has_moved(self) -> bool:
+        """Whether this step has sent users to the new cluster."""
+        return not self.is_new_entry
+
 
 class CutoverStep(Step):
     """A step that sends users to the new cluster. It fails if the old one has come back since it was fenced."""

@@ -46,6 +46,18 @@ def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | Non
     return last if last and _is_incomplete(last) else None
 
 
+def find_adoptable(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the newest finished rebuild that still exists, unless the configuration is for a later one."""
+    finished = (item for item in _rebuilds(restores) if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    return next((item for item in finished if item.restore_id >= config.cluster.restored_by), None)
+
+
+def find_unadopted(config: Config) -> RestoreSummary | None:
+    """Return the restore that has replaced the configured cluster."""
+    summary = find_adoptable(config, read_previous(config))
+    return summary if summary and summary.restore_id != config.cluster.restored_by else None
+
+
 def _is_incomplete(summary: RestoreSummary) -> bool:
     """Return whether a restore, or its deletion, was started but not completed."""
     if summary.finished:

@@ -139,10 +139,11 @@ class CreateServer(Step):
 
         trusted = first_boot.replace_bootstrap_key(infrastructure.provider, created, connection, trust)
         node = _wait_for_addresses(connection, self.machine.role, trusted)
-        self._report_new_addresses(call, node.addresses)
-        return CreatedServer(server=trusted, node=node)
+        old_addresses = self._report_new_addresses(call, node.addresses)
+        return CreatedServer(server=trusted, node=node, old_addresses=old_addresses)
 
-    def _report_new_addresses(self, call: StepCall, addresses: Sequence[str]) -> None:
+    def _report_new_addresses(self, call: StepCall, addresses: Sequence[str]) -> tuple[str, ...]:
+        """Report what may refer to the addresses of the old node, and return them."""
         context, old_node = call.context, self.machine.old_node
         listed = [
             address["address"]
@@ -160,6 +161,7 @@ class CreateServer(Step):
         if self.machine == context.plan.machines[0]:
             for line in api_reminders(context.plan.mode, addresses):
                 call.reissue(line)
+        return tuple(sorted(before))
 
 
 def _has_cloud_controller(topology: Mapping[str, Any]) -> bool:
@@ -235,7 +237,7 @@ def address_reminders(node: str, before: Sequence[str], after: Sequence[str]) ->
     obsolete = [address for address in before if address not in after]
     if obsolete:
         new = ", ".join(after)
-        yield f"firewall entries, allow-lists and known_hosts for {node} ({', '.join(obsolete)}): now at {new}"
+        yield f"firewall entries, allow-lists and known_hosts: {node} ({', '.join(obsolete)}) is now at {new}"
 
 
 def firewall_warnings(
@@ -262,4 +264,3 @@ def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[str]:
         yield "service account tokens used outside the cluster: they are no longer valid"
     else:
         yield f"every kubeconfig, such as CI's, that contains an old server address: the API is at {api}"
-    yield "drkit.yaml: cluster (servers, kubeconfig), if it refers to the old machines"

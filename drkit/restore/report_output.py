@@ -8,6 +8,7 @@ from itertools import groupby
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
+from drkit.common.findings import Finding
 from drkit.common.pages import compile_templates, render_page
 from drkit.common.redaction import mask, mask_document
 from drkit.common.text_format import (
@@ -21,7 +22,7 @@ from drkit.common.text_format import (
 )
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
-from drkit.restore.restore_report import RestoreReport
+from drkit.restore.restore_report import RestoreReport, open_tasks
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time
 
@@ -70,8 +71,11 @@ def _format_offset(seconds: float) -> str:
 
 def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
     """Return the lines that are printed at the end of a restore. ``brief`` leaves out the steps."""
+    todo = format_adoption((*report.adoption, *report.manual_tasks))
     if brief:
-        return [*_format_remarks(report), _format_result(report)]
+        if report.adoption:  # the notes of a rebuild would push the list off the screen
+            report = report.replace(notes=(f"the details are in {report.report}",), old_records=(), roles_created=())
+        return [*todo, *_format_remarks(report), format_result(report)]
     rows = [
         [
             printable(step.id),
@@ -83,11 +87,21 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
         for step in report.steps
     ]
     return [
+        *todo,
         *format_table(["STEP", "", "START", "DURATION", "DESCRIPTION"], rows),
         f"{_CRITICAL_MARK} the critical path took {format_duration(report.critical_path.seconds)}",
         *_format_remarks(report),
-        _format_result(report),
+        format_result(report),
     ]
+
+
+def format_adoption(findings: Sequence[Finding]) -> list[str]:
+    """Return a numbered list of what remains for the user, and then what is done."""
+    lines = ["to do:"] if (tasks := open_tasks(findings)) else []
+    for number, task in enumerate(tasks, 1):
+        lines.append(f"{number:>3}. {printable_message(task.message)}")
+        lines += [f"     {printable(line)}" for line in task.hint.splitlines()]
+    return lines + [f"done: {printable_message(item.message)}" for item in findings if item not in tasks]
 
 
 def _format_remarks(report: RestoreReport) -> Iterator[str]:
@@ -101,8 +115,6 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"warning: {printable_message(warning)}"
     for note in report.notes:
         yield f"note: {printable_message(note)}"
-    for text in report.reissue:
-        yield f"reissue or update: {printable(text)}"
     for record in report.old_records:
         yield f"previous DNS record, for rollback: {printable(str(record))}"
     for retry, items in groupby(report.partial, key=lambda item: item.retry):
@@ -111,7 +123,8 @@ def _format_remarks(report: RestoreReport) -> Iterator[str]:
         yield f"  to retry: {printable_message(retry)}"
 
 
-def _format_result(report: RestoreReport) -> str:
+def format_result(report: RestoreReport) -> str:
+    """Return the last line of a report."""
     if not report.finished:
         return f"not restored: {report.attempts[-1].status} after {format_duration(report.rto_seconds)}"
     summary = "; ".join((f"restored to {report.target} in {report.rto_seconds:.1f} s", *_format_origins(report)))

@@ -10,8 +10,9 @@ from pathlib import Path
 from pydantic import computed_field
 
 from drkit.common import state
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
 from drkit.common.values import PreciseTimestamp, Timestamp, Value
+from drkit.restore.remaining_tasks import manual_tasks, pending_adoption
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry
@@ -88,6 +89,9 @@ class RestoreReport(Value):
     notes: tuple[str, ...]
     reissue: tuple[str, ...]
     """External credentials and settings that the user has to reissue or update."""
+    adoption: tuple[Finding, ...] = ()
+    """What was done to protect the new cluster, and what was not."""
+    manual_tasks: tuple[Finding, ...] = ()
     old_records: tuple[OldDnsRecord, ...]
     steps: tuple[StepReport, ...]
     """The completed runs, in start order."""
@@ -102,6 +106,12 @@ class RestoreReport(Value):
     def finished(self) -> bool:
         """Whether all steps were completed, in full or partially."""
         return self.attempts[-1].status is RunStatus.FINISHED
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def todo(self) -> list[Finding]:
+        """All that remains for the user, most urgent first."""
+        return open_tasks((*self.adoption, *self.manual_tasks))
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -127,6 +137,11 @@ class RestoreReport(Value):
         return max((source.point for source in self.sources), default="")
 
 
+def open_tasks(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings that need an action, most urgent first."""
+    return sorted((item for item in findings if item.severity is not Severity.OK), key=lambda item: -item.severity.rank)
+
+
 def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     """Build the report of a finished or unfinished restore. The history must contain an attempt."""
     attempts, runs = _replay(plan, history)
@@ -136,6 +151,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
     compared = {item for result in results.values() for item in result.compared}
+    finished, reissue = attempts[-1].status is RunStatus.FINISHED, _texts(history, "reissue")
     return RestoreReport(
         cluster=plan.cluster,
         target=plan.target,
@@ -152,7 +168,9 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         warnings=tuple(dict.fromkeys((*plan.warnings, *_texts(history, "warning")))),
         plan_warnings=len(plan.warnings),
         notes=_texts(history, "note"),
-        reissue=_texts(history, "reissue"),
+        reissue=reissue,
+        adoption=pending_adoption(plan, history) if finished else (),
+        manual_tasks=tuple(manual_tasks(plan, history, reissue)) if finished else (),
         old_records=_old_records(history),
         steps=tuple(run.replace(critical=run.id in critical.steps) for run in done),
         aborted=tuple(run for run in runs if not run.completed),

@@ -132,6 +132,17 @@ class UpdatedDns(MovedTraffic):
 
     records: dict[str, str]
 
+    @property
+    def by_hand(self) -> list[str]:
+        """The records that the user has to set, with their values."""
+        values = _group_by_record_type(self.addresses)
+        names = (name for name, outcome in self.records.items() if outcome == "by hand")
+        return [" ".join((name, *values.get(name.rpartition(" ")[2], ()))) for name in names]
+
+    @property
+    def has_moved(self) -> bool:
+        return len(self.by_hand) < len(self.records)
+
 
 class UpdateDns(CutoverStep):
     """Points the DNS names at the new cluster."""

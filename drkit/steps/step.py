@@ -215,6 +215,11 @@ class RestorePlan(Value):
         return self.request.target
 
     @property
+    def takes_over(self) -> bool:
+        """Whether the new cluster replaces the one that was backed up."""
+        return self.mode.is_rebuild and not self.request.is_rehearsal
+
+    @property
     def accepts_further_loss(self) -> bool:
         """Whether a step may accept a loss that the plan could not foresee.
 

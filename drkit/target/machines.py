@@ -20,10 +20,12 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import ConfigurationError
+from drkit.common.host_keys import write_known_hosts
 from drkit.common.state import workspace
+from drkit.providers.naming import original_name
 from drkit.providers.provider import SSH_PORT, ProvisionedServer
-from drkit.steps.plan_contents import Role
-from drkit.steps.restore_journal import read_history
+from drkit.steps.plan_contents import PlannedMachine, Role
+from drkit.steps.restore_journal import RestoreHistory, read_history
 from drkit.steps.restore_summaries import journal_paths, read_summaries
 from drkit.steps.step import RestoreContext
 from drkit.steps.step_results import StepResult
@@ -70,10 +72,18 @@ def ip_family(address: str) -> int:
 class CreatedServer(StepResult):
     """The result of a machine's ``server`` step."""
 
-    unmasked = ("server", "node")
+    unmasked = ("server", "node", "old_addresses")
 
     server: ProvisionedServer
     node: NewNode
+    old_addresses: tuple[str, ...] = ()
+    """Those of the node that the machine replaces."""
+
+    @staticmethod
+    def all_of(history: RestoreHistory) -> dict[PlannedMachine, CreatedServer]:
+        """Return the machines that a restore has provisioned, the first server first."""
+        results = {machine: history.results.get(server_step_id(machine.name)) for machine in history.plan.machines}
+        return {machine: result for machine, result in results.items() if isinstance(result, CreatedServer)}
 
 
 def server_step_id(machine: str) -> str:
@@ -119,9 +129,7 @@ class TargetMachines:
         last = next((item for item in restores if item.plan.machines and not item.destroyed), None)
         if last is None or last.is_rehearsal or not last.succeeded:
             return {}
-        history = read_history(last.path)
-        results = (history.results.get(server_step_id(machine.name)) for machine in history.plan.machines)
-        return {result.node.name: result.server for result in results if isinstance(result, CreatedServer)}
+        return {result.node.name: result.server for result in CreatedServer.all_of(read_history(last.path)).values()}
 
     def node(self, name: str) -> Node:
         """Return a lazy connection to a machine."""
@@ -166,25 +174,9 @@ class TargetMachines:
         if not server.host_keys:
             return self.ssh
         path = self._directory / f"{name}.known_hosts"
-        others = self._other_known_hosts(path, server) if self.ssh.jump else ""
-        temporary = path.with_suffix(".new")
-        temporary.write_text(server.known_hosts(self.ssh.port or SSH_PORT) + others)
-        temporary.replace(path)
+        others = [self.ssh.known_hosts] if self.ssh.jump else []
+        write_known_hosts(path, {server.address: server.host_keys}, self.ssh.port or SSH_PORT, others=others)
         return self.ssh.model_copy(update={"known_hosts": path})
-
-    def _other_known_hosts(self, pinned_file: Path, server: ProvisionedServer) -> str:
-        """Return the user's known_hosts, needed for jump hosts, without stale entries for the server's address."""
-        user_file = self.ssh.known_hosts or Path("~/.ssh/known_hosts").expanduser()
-        if not user_file.exists():
-            return ""
-        copy = pinned_file.with_suffix(".others")
-        copy.write_bytes(user_file.read_bytes() + b"\n")
-        port = self.ssh.port or SSH_PORT
-        host = server.address if port == SSH_PORT else f"[{server.address}]:{port}"
-        process.run(
-            ["ssh-keygen", "-q", "-R", host, "-f", str(copy)], deadline=_KEYGEN_SECONDS, env=process.clean_environment()
-        )
-        return copy.read_text()
 
 
 def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_servers: bool) -> SshConfig:
@@ -238,6 +230,8 @@ def read_public_key(key: Path, section: str) -> str:
 
 
 def assign_old_nodes(names: Sequence[str], old: Sequence[str]) -> list[tuple[str, str]]:
-    """Assign each new machine the old node with the same name, else the next unassigned one, else none."""
-    unassigned = iter(node for node in old if node not in names)
-    return [(name, name if name in old else next(unassigned, "")) for name in names]
+    """Assign each new machine the old node that has or once had its name, else the next unassigned one, else none."""
+    by_name = {original_name(node): node for node in old if node not in names} | {node: node for node in old}
+    matched = {name: by_name[name] for name in names if name in by_name}
+    unassigned = iter(node for node in old if node not in matched.values())
+    return [(name, matched.get(name) or next(unassigned, "")) for name in names]

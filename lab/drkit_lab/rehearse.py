@@ -91,7 +91,7 @@ def rehearse(
         writes = load_until_disaster(files.config, sites[0].try_write) if under_load else []
         with reporter.task("destroying every node"):
             destroy_nodes(engine, lab, api)
-        report = _run_drkit(files, api, "restore", "--to", TARGET, "--mode", mode, "--json")
+        report = _run_drkit(files, api, "restore", "--to", TARGET, "--mode", mode, "--no-adopt", "--json")
         with reporter.task("comparing documents"):
             comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
             recovered = {write.key for write in writes if sites[0].has_document(write.key)}

@@ -301,7 +301,9 @@ def test_restore(
         reader.run("drkit backup")
         destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
         output = reader.run_example(page)
-        assert "docfast: row counts of the restored tables match the backup" in output
+        (report,) = reader.home.rglob("reports/new-cluster/*.txt")
+        assert "docfast: row counts of the restored tables match the backup" in report.read_text()
+        assert "done: backed up as recovery point" in output
         # k3s reverts the workload's patch of CoreDNS, which the example does not declare.
         assert set(re.findall(r"(\S+) differs from the backup", output)) <= {"kube-system/coredns"}
         until(old.serves_all_documents, _SECONDS, 1)

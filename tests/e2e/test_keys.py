@@ -102,6 +102,26 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     blank.run("keys", "open", *args, expect=14)
 
 
+def test_one_command_restores_from_a_bundle(
+    owner: Owner, small_database: str, absent_database: Callable[..., str], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    settings = f"{owner.recipients}\nverify: {{bin_dirs: [/opt/programs]}}"
+    owner.site.write({"shop": small_database}, targets={"shop": absent_database()}, extra_yaml=settings)
+    owner.site.run("backup")
+    restore = ("restore", "--escrow", str(owner.export()), "--to", "spare")
+    (owner.site.path / "passphrase").unlink()
+    blank = Site(tmp_path_factory.mktemp("blank"), owner.site.postgres, forked=True)
+    assert "/opt/programs" in blank.run(*restore, expect=2).err
+    assert blank.run(*restore, "--plan", "--confirm", "shop").err.startswith("opening ")
+    assert not (blank.path / ".config").exists()
+    assert blank.run(*restore, "--confirm", "shop", "--json").json()["verified"]
+    blank.run("keys", "check")
+    blank.run(*restore, expect=14)
+    assert len(list(blank.path.rglob("drkit.yaml"))) == 1
+    owner.identity.unlink()
+    assert "--identity" in blank.run(*restore, expect=2).err
+
+
 def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")

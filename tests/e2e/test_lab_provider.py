@@ -13,6 +13,7 @@ from docker import DockerClient
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig, Target
+from drkit.common.host_keys import write_known_hosts
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner.cloud_api import require_resource
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
@@ -73,7 +74,7 @@ def connect_server(
 ) -> Iterator[tuple[SshNode, Path]]:
     """Connect to a server, trusting only the host key that the provider reports."""
     pins = tmp_path / f"known_hosts-{server.name}"
-    pins.write_text(server.known_hosts())
+    write_known_hosts(pins, {server.address: server.host_keys}, 22, others=[])
     node = SshNode(
         server.name, server.address, SshConfig(user="root", key=Path(private_lab["ssh"]["key"]), known_hosts=pins)
     )
@@ -180,7 +181,7 @@ def provision_and_check(
             assert is_fresh(node)
 
             def trust(server: ProvisionedServer, node: SshNode = node, pins: Path = pins) -> None:
-                pins.write_text(server.known_hosts())
+                write_known_hosts(pins, {server.address: server.host_keys}, 22, others=[])
                 node.close()  # forces a new connection, which checks the new host key
 
             servers[old_name] = first_boot.replace_bootstrap_key(provider, server, node, trust)

@@ -10,7 +10,6 @@ import json
 import shutil
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pyrage
 import pytest
@@ -127,7 +126,7 @@ def test_vault_diagnostics_succeed_on_a_healthy_vault(runbook_lab: RunbookLab) -
 def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(runbook_lab: RunbookLab) -> None:
     original = runbook_lab.config.read_text()
     key = pyrage.x25519.Identity.generate()
-    (runbook_lab.directory / "identity").write_text(f"{key}\n")
+    (runbook_lab.directory / "escrow-key").write_text(f"{key}\n")
     runbook_lab.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
     exported = finish(runbook_lab.shell("drkit keys export --to escrow.age"))
     assert exported.status in {0, 3}, exported
@@ -136,13 +135,13 @@ def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(run
     assert existing_ids
     runbook_lab.config.unlink()
     try:
-        checked, _, points = run_runbook(runbook_lab, "drkit-machine-lost")
-        assert "descriptor is intact and signed" in checked
+        _, points = run_runbook(runbook_lab, "drkit-machine-lost")
+        assert "descriptor is intact and signed" in points
         assert {point for point in existing_ids if point in points} == existing_ids
-        assert Path("/dev/shm/escrow/keys/k3s-token").read_text().strip()
+        assert (runbook_lab.user.home / "config/drkit/keys/k3s-token").read_text().strip()
     finally:
         runbook_lab.config.write_text(original)
-        shutil.rmtree("/dev/shm/escrow", ignore_errors=True)
+        shutil.rmtree(runbook_lab.user.home / "config", ignore_errors=True)
 
 
 def test_incomplete_point_is_used_only_when_accepted(runbook_lab: RunbookLab) -> None:
@@ -205,9 +204,8 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
 def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLab) -> None:
     runbook_lab.destroy_nodes()
     before = runbook_lab.dns_records()
-    status, plan, result = run_runbook(runbook_lab, "every-server-lost")
-    assert "datastore" in status
-    assert "server-1" in plan
+    (result,) = run_runbook(runbook_lab, "every-server-lost")
+    assert result.startswith("to do:")
     assert result.endswith("; Kubernetes objects and row counts match the backup\n")
     until(runbook_lab.serves_all_documents, 120, 1)
     refused = finish(runbook_lab.shell(runbook_lab.blocks("revert-cutover")[0].text))

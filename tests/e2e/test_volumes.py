@@ -220,7 +220,7 @@ def mode(scenario: Scenario, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: Scenario, mode: str) -> None:
-    report = scenario.drkit("restore", "--to", mode, "--mode", mode)
+    report = scenario.drkit("restore", "--to", mode, "--mode", mode, "--no-adopt")
     assert {step["status"] for step in report["steps"]} == {"done"}
     order = [step["id"] for step in report["steps"]]
     for claim in CLAIMS.keys() - {"surviving"}:

@@ -77,7 +77,7 @@ class EveryKind:
         }
         self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
         self.site = self._create_site(postgres.address(live), postgres.address(spare))
-        node = _create_node(directory)
+        node = create_node(directory)
         self.discovery = DiscoveryCall(self.site.config, cast("Any", pod), (node,), (node,))
 
     def _in_sqlite(self, statement: str) -> None:
@@ -111,7 +111,7 @@ class EveryKind:
         return run_backup(self.site.config, self.vaults, sources or self.sources())
 
 
-def _create_node(directory: Path) -> DirectoryNode:
+def create_node(directory: Path) -> DirectoryNode:
     files = {
         "/srv/bin/k3s": "#!/bin/sh\necho k3s version v1.34.4+k3s1\n",
         "/etc/systemd/system/k3s.service": "[Service]\nExecStart=/srv/bin/k3s server\n",

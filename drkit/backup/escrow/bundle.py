@@ -39,7 +39,7 @@ _SCRYPT = {"n": 2**14, "r": 8, "p": 1}
 ARMOR_BEGIN = "-----BEGIN AGE ENCRYPTED FILE-----"
 ARMOR_END = "-----END AGE ENCRYPTED FILE-----"
 _AGE_MAGIC = b"age-encryption.org/"
-_IDENTITY_PREFIX = "AGE-SECRET-KEY-"
+IDENTITY_PREFIX = "AGE-SECRET-KEY-"
 _MAX_IDENTITY_BYTES = 64 * 1024
 
 
@@ -296,7 +296,8 @@ def decrypt(encrypted: bytes, identity: Path) -> bytes:
         ) from error
 
 
-def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Identity]:
+def read_identity_file(file: Path) -> bytes:
+    """Return the text of a private key, or raise ``ConfigurationError``."""
     try:
         with file.open("rb") as stream:
             text = stream.read(_MAX_IDENTITY_BYTES)
@@ -307,14 +308,17 @@ def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Ide
             f"--identity {file} is encrypted itself",
             f"pipe `age -d {file}` into this command, with --identity /dev/stdin",
         )
+    return text
+
+
+def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Identity]:
+    text = read_identity_file(file)
     try:
         if b"PRIVATE KEY-----" in text:
             return [pyrage.ssh.Identity.from_buffer(text)]
         lines = [line.strip() for line in text.decode(errors="replace").splitlines()]
         identities = [
-            pyrage.x25519.Identity.from_str(register_secret(line))
-            for line in lines
-            if line.startswith(_IDENTITY_PREFIX)
+            pyrage.x25519.Identity.from_str(register_secret(line)) for line in lines if line.startswith(IDENTITY_PREFIX)
         ]
     except pyrage.IdentityError as error:
         hint = "if the key has a passphrase, remove it from a copy in memory: ssh-keygen -p -f /dev/shm/COPY"

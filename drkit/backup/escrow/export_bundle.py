@@ -90,7 +90,7 @@ def export_escrow(
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
     items = fingerprint_items(config.cluster.name, encrypted.material.items)
-    needed = tuple(item.name for item in material.missing if not item.name.endswith(_NOT_NEEDED_TO_RESTORE))
+    needed = needed_to_restore(material.missing)
     record = ExportRecord(
         created=created, file=str(written and written.absolute()), sha256=encrypted.sha256, items=items, missing=needed
     )
@@ -103,6 +103,11 @@ def export_escrow(
         items=[ListedItem.model_validate(item, from_attributes=True) for item in encrypted.material.items],
         missing=encrypted.material.missing,
     )
+
+
+def needed_to_restore(missing: tuple[MissingItem, ...]) -> tuple[str, ...]:
+    """Return the names of the missing items that a restore may need."""
+    return tuple(item.name for item in missing if not item.name.endswith(_NOT_NEEDED_TO_RESTORE))
 
 
 def _encrypt_bundle(

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shlex
 import shutil
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from drkit.backup.escrow import bundle, paper_copy
-from drkit.backup.escrow.bundle import CONFIG, Bundle
-from drkit.backup.escrow.collect_keys import find_secret_references
+from drkit.backup.escrow.bundle import CONFIG, Bundle, fingerprint_items
+from drkit.backup.escrow.collect_keys import collect_local_key_material, find_secret_references
+from drkit.backup.escrow.export_bundle import ExportRecord, last_export, needed_to_restore
 from drkit.cluster.kube.kubeconfig import describe_local_actions
 from drkit.common import state
 from drkit.common.config import loader
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DnsName, Secret
-from drkit.common.errors import ConfigurationError, TargetNotEmpty, VerificationFailed
+from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty, VerificationFailed
 from drkit.common.streams import memory_file
 from drkit.common.values import Timestamp, Value
 
@@ -38,8 +40,30 @@ def open_escrow(file: Path, identity: Path, directory: Path) -> OpenedBundle:
     """Decrypt a bundle into a new directory."""
     escrow = decrypt_bundle(file, identity)
     commands = configured_commands(escrow)
-    extract_bundle(escrow, directory)
+    extract_files(escrow.files, directory)
+    record_opened(escrow, file, directory)
     return OpenedBundle(directory=directory, files=sorted(escrow.files), created=escrow.manifest.created, runs=commands)
+
+
+def record_opened(escrow: Bundle, file: Path, directory: Path) -> None:
+    """On a machine without an export of its own, record the bundle that is now in ``directory`` as the last one."""
+    manifest = escrow.manifest
+    with suppress(DrkitError, OSError):  # the record is only for drkit status
+        record = last_export(manifest.cluster)
+        if record.read() is None and file.is_file():
+            # The fingerprint of a configuration covers its paths, which have changed.
+            local = collect_local_key_material(loader.load_config(directory / CONFIG), escrow.config)
+            items = {item.name: item.fingerprint for item in manifest.items if item.fingerprint}
+            items |= fingerprint_items(manifest.cluster, (item for item in local.items if item.name == CONFIG))
+            record.write(
+                ExportRecord(
+                    created=manifest.created,
+                    file=str(file.absolute()),
+                    sha256=hashlib.sha256(read_encrypted_bundle(file)).hexdigest(),
+                    items=items,
+                    missing=needed_to_restore(manifest.missing),
+                )
+            )
 
 
 def read_encrypted_bundle(file: Path) -> bytes:
@@ -53,7 +77,7 @@ def read_encrypted_bundle(file: Path) -> bytes:
         with file.open("rb") as stream:
             text = stream.read(_MAX_BUNDLE_BYTES + 1)
     except OSError as error:
-        raise ConfigurationError(f"--bundle {file}: cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"bundle {file}: cannot be read: {error.strerror}") from error
     if len(text) > _MAX_BUNDLE_BYTES:
         raise VerificationFailed(f"{file} is larger than {_MAX_BUNDLE_BYTES} bytes, the limit for a bundle")
     if bundle.is_encrypted(text):
@@ -147,7 +171,7 @@ def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
     yield "drills.k3s_binary", config.drills.k3s_binary
 
 
-def extract_bundle(escrow: Bundle, directory: Path) -> None:
+def extract_files(files: Mapping[str, bytes], directory: Path) -> None:
     """Atomically write the decrypted files into a directory that only its owner can access.
 
     Raises:
@@ -161,9 +185,9 @@ def extract_bundle(escrow: Bundle, directory: Path) -> None:
     try:
         shutil.rmtree(partial, ignore_errors=True)  # left by a killed run
         partial.mkdir(mode=0o700, parents=True)
-        for name, content in escrow.files.items():
+        for name, content in files.items():
             path = partial / name
-            path.parent.mkdir(mode=0o700, exist_ok=True)
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 file.write(content)
                 file.flush()

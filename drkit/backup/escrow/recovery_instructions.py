@@ -22,11 +22,14 @@ def recovery_steps(bundle_name: str) -> list[tuple[str, str]]:
             "",
         ),
         (
-            "Open the bundle in /dev/shm, which is in memory. (Without drkit: age -d -i IDENTITY BUNDLE | tar -xz)",
+            "If the cluster is lost, this restores it and protects it again. Add --plan to only see the steps.",
+            f"drkit restore --escrow {bundle_name} --identity IDENTITY --to new-cluster",
+        ),
+        (
+            "Otherwise open the bundle in memory. (Without drkit: age -d -i IDENTITY BUNDLE | tar -xz)",
             OPEN_COMMAND.format(bundle=bundle_name),
         ),
-        ("Test the connections and list the recovery points.", "cd /dev/shm/escrow && drkit check && drkit points"),
-        ("Review the restore plan, then restore.", "drkit restore --to TARGET --plan && drkit restore --to TARGET"),
+        ("If the cluster is running, back it up from this machine.", "cd /dev/shm/escrow && drkit adopt"),
         (
             "If no target in drkit.yaml is usable, extract the dumps and files into a directory.",
             "drkit extract --into DIRECTORY",

@@ -85,7 +85,8 @@ def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[No
 
 def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
     """Return a connection to one of the cluster's machines."""
-    return connect_node(machine.name, machine.address, cluster.ssh)
+    configured = {agent.name: agent.address for agent in cluster.agents}
+    return connect_node(machine.name, configured.get(machine.name) or machine.address, cluster.ssh)
 
 
 def is_local_address(address: str) -> bool:

@@ -6,13 +6,16 @@ Errors name the file, line, column, key and expected value. Edits preserve comme
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import reduce
 from io import StringIO
 from pathlib import Path
 from typing import Any
 
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
+from ruamel.yaml.error import CommentMark
+from ruamel.yaml.tokens import CommentToken
 from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, yaml_validation
@@ -37,6 +40,15 @@ KeyPath = tuple[str | int, ...]
 """The keys and list indexes that lead from the document's root to a value."""
 
 
+ABSENT = object()
+"""The value with which ``edit_config`` removes a key."""
+
+
+def user_config_directory() -> Path:
+    """Return the directory in which every command of this user looks for ``drkit.yaml``."""
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config").absolute() / "drkit"
+
+
 def find_config(explicit: Path | None) -> Path:
     """Return ``explicit``, or the first ``drkit.yaml`` in ``.``, ``$XDG_CONFIG_HOME/drkit`` and ``/etc/drkit``.
 
@@ -45,8 +57,7 @@ def find_config(explicit: Path | None) -> Path:
     """
     if explicit is not None:
         return explicit
-    base = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
-    candidates = [Path("drkit.yaml"), base / "drkit/drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+    candidates = [Path("drkit.yaml"), user_config_directory() / "drkit.yaml", Path("/etc/drkit/drkit.yaml")]
     for path in candidates:
         if path.is_file():
             if path == candidates[0]:
@@ -136,6 +147,12 @@ def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
     return output.getvalue()
 
 
+def read_settings(text: str, key_paths: Iterable[KeyPath]) -> dict[KeyPath, Any]:
+    """Return values of a valid configuration as they are written, or None for those that are not."""
+    document = safe_yaml.load(text, YAML(typ="safe", pure=True))
+    return {path: reduce(lambda node, key: (node or {}).get(key), path, document) for path in key_paths}
+
+
 def with_trusted_key(text: str, key: str) -> str:
     """Return a valid configuration's text with ``key`` added to ``trusted_keys``, leaving other lines unchanged."""
     document, _ = _load_round_trip(text)
@@ -169,13 +186,32 @@ def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None
         if isinstance(node, CommentedMap) and not isinstance(node.get(key), CommentedMap | CommentedSeq):
             node[key] = CommentedMap()
         node = node[key]
-    node[key_path[-1]] = _flow_style(value)
+    key = key_path[-1]
+    if value is ABSENT:
+        node.pop(key, None)
+    elif isinstance(node, CommentedMap) and (comment := _comment_below(node.get(key))):
+        node[key] = _flow_style(value, lists=True)
+        node.ca.items[key] = [None, None, CommentToken(f"\n{comment}", CommentMark(0)), None]
+    elif isinstance(node, CommentedMap) and node is not document and key not in node and _comment_below(node):
+        node.insert(min(1, len(node) - 1), key, _flow_style(value))  # not below the heading of the next section
+    else:
+        old = node.get(key) if isinstance(node, CommentedMap) else None
+        node[key] = _flow_style(value, lists=isinstance(old, CommentedSeq) and bool(old.fa.flow_style()))
 
 
-def _flow_style(value: Any) -> Any:
-    """Put a mapping on one line, the usual style for secret references."""
-    if isinstance(value, dict):
-        mapping = CommentedMap(value)
-        mapping.fa.set_flow_style()
-        return mapping
+def _comment_below(block: Any) -> str:
+    """Return the comment lines after a block. They are about the next key, but ruamel stores them inside the block."""
+    if not block or not isinstance(block, CommentedMap | CommentedSeq):
+        return ""
+    last, slot = (list(block)[-1], 2) if isinstance(block, CommentedMap) else (len(block) - 1, 0)
+    after_last = block.ca.items.get(last, [None] * 4)[slot]
+    lines = "".join(" " * token.column * token.value.startswith("#") + token.value for token in block.ca.end or ())
+    return lines or _comment_below(block[last]) or (after_last.value.partition("\n")[2] if after_last else "")
+
+
+def _flow_style(value: Any, *, lists: bool = False) -> Any:
+    """Put a mapping on one line, the usual style for secret references, and with ``lists`` also a list."""
+    if isinstance(value, dict) or (lists and isinstance(value, list)):
+        value = CommentedMap(value) if isinstance(value, dict) else CommentedSeq(value)
+        value.fa.set_flow_style()
     return value

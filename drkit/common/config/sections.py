@@ -94,10 +94,14 @@ class ClusterConfig(Model):
     """The SSH login for all nodes."""
     servers: list[Server] = []
     """The control-plane nodes. Other nodes are discovered through the API."""
+    agents: list[Server] = []
+    """SSH addresses for workers whose Node reports only an address that this machine cannot reach."""
     token: Secret | None = None
     """API token of the servers' Hetzner Cloud project. Read-only is enough."""
     vaults: VaultNames = [CLUSTER]
     """Vaults for the datastore, server files, manifests and topology."""
+    restored_by: str = ""
+    """The restore that built the cluster. ``drkit adopt`` sets it, and then leaves this section alone."""
 
     @property
     def is_configured(self) -> bool:

@@ -14,6 +14,7 @@ from ruamel.yaml import YAML
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
+from drkit.common.host_keys import write_known_hosts
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
@@ -34,7 +35,7 @@ def test_initial_host_key_is_recorded_and_can_be_replaced(
     assert user_data.startswith("#cloud-config\n")
     assert server.host_keys == (document["ssh_keys"]["ed25519_public"],)
     assert server.has_bootstrap_key
-    assert server.known_hosts() == f"{server.address} {server.host_keys[0]}\n"
+    assert len(server.host_keys) == 1
     with_both_keys = provider.store_host_keys(server, (OWN_KEY, *server.host_keys))
     assert provider.ensure_server(desired, server.name) == with_both_keys
     rotated = provider.store_host_keys(with_both_keys, (OWN_KEY,))
@@ -63,7 +64,7 @@ def test_sshd_with_the_key_from_user_data_is_trusted(
     key.write_text(YAML(typ="safe").load(user_data)["ssh_keys"]["ed25519_private"])
     fresh_host.restart()
     pins = tmp_path / "known_hosts"
-    pins.write_text(replace(server, address="127.0.0.1").known_hosts(fresh_host.port))
+    write_known_hosts(pins, {"127.0.0.1": server.host_keys}, fresh_host.port, others=[])
     user = pwd.getpwuid(os.geteuid()).pw_name
     ssh = SshConfig(user=user, key=fresh_host.key, known_hosts=pins, port=fresh_host.port)
     node = SshNode(server.name, "127.0.0.1", ssh)

@@ -25,6 +25,7 @@ class LabUser:
         """Return an environment with private state and the real user's build cache."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
         cache = os.environ.get("XDG_CACHE_HOME") or f"{os.environ.get('HOME', '/root')}/.cache"
+        inherited["XDG_CONFIG_HOME"] = str(self.home / "config")
         return {**inherited, "XDG_STATE_HOME": str(self.home / "state"), "XDG_CACHE_HOME": cache}
 
     def start(self, command: str, *arguments: str, name: str) -> subprocess.Popen[str]:

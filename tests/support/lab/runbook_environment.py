@@ -104,15 +104,16 @@ class RunbookLab:
 
     def blocks(self, page: str) -> list[Block]:
         """Return the command blocks of a runbook with their placeholders filled in."""
-        # There is no terminal for the confirmation prompt.
-        confirmed = f"drkit teardown --confirm {self.lab['name']}"
-        return [
-            replace(
-                block,
-                text=block.text.replace(TIME_PLACEHOLDER, self.last_good_time).replace("drkit teardown", confirmed),
-            )
-            for block in _PAGES[page].blocks
-        ]
+        replacements = {
+            TIME_PLACEHOLDER: self.last_good_time,
+            "drkit teardown": f"drkit teardown --confirm {self.lab['name']}",  # there is no terminal for the prompt
+            "drkit restore ": "drkit restore --no-adopt ",  # all runbooks start from the same backups
+            "~/.config": "$XDG_CONFIG_HOME",
+        }
+        blocks = _PAGES[page].blocks
+        for old, new in replacements.items():
+            blocks = [replace(block, text=block.text.replace(old, new)) for block in blocks]
+        return blocks
 
     def run_runbook(self, page: str) -> list[CommandResult]:
         return [self.run_block(block) for block in self.blocks(page)]

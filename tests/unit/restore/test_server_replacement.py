@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.nodes.inventory import LocalNode, connect_machine
+from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
 from drkit.restore import old_cluster, provision
@@ -15,7 +17,7 @@ from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
-from drkit.target.machines import CreatedServer, NewNode, read_public_key, target_ssh_settings
+from drkit.target.machines import CreatedServer, NewNode, assign_old_nodes, read_public_key, target_ssh_settings
 from tests.support.restore.step_runner import make_plan, write_journal
 
 HETZNER = {
@@ -197,7 +199,7 @@ def test_unhealthy_and_unknown_targets_are_reported() -> None:
 
 def test_changed_addresses_and_certificates_are_reported() -> None:
     assert list(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.2"])) == []
-    assert "w1 (10.0.0.2): now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"]))
+    assert "w1 (10.0.0.2) is now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"]))
     assert any("new certificates" in line for line in provision.api_reminders("manifests", ["10.0.0.9"]))
     assert not any("new certificates" in line for line in provision.api_reminders("etcd", ["10.0.0.9"]))
 
@@ -216,3 +218,18 @@ def test_old_api_is_probed_on_its_own_port(args: str, api: str, ports: list[int]
     topology = {"nodes": [{"name": "s1", "annotations": {"k3s.io/node-args": args}}]}
     endpoints = old_cluster.list_old_endpoints(cluster, api, topology, resolve_to_self)
     assert [endpoint.port for endpoint in endpoints] == ports
+
+
+def test_node_that_a_restore_renamed_is_replaced_by_the_machine_of_its_old_name() -> None:
+    assert dict(assign_old_nodes(["web", "db"], ["db-r4a8d29", "web-r4a8d29"])) == {
+        "web": "web-r4a8d29",
+        "db": "db-r4a8d29",
+    }
+
+
+def test_agent_is_reached_at_its_configured_address() -> None:
+    node = NodeView.of(
+        {"metadata": {"name": "w1"}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}
+    )
+    assert not isinstance(connect_machine(ClusterConfig(), node), LocalNode)
+    assert isinstance(connect_machine(ClusterConfig(agents=[Server(name="w1", address="127.0.0.1")]), node), LocalNode)

@@ -24,12 +24,12 @@ from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.cluster.kube.restorable import RESTORE_RECORD
+from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.sql.connection import Dsn, ServerAddress
 from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL, CnpgDatabase, Database, DsnDatabase
-from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, SourceFailed
+from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.common.state_files import StateFile
 from drkit.common.values import Ref
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -143,7 +143,7 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
                 logins=[Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused")],
                 login_hint="check the Cluster's certificates and spec.postgresql.pg_hba",
                 sources=lambda: {f"database/{name}": ""},
-                restored_by=_read_restore_id(kube),
+                restored_by=read_restore_id(kube),
                 label=name,
                 slot=slot,
                 bin_dirs=tuple(config.postgresql.bin_dirs),
@@ -151,17 +151,6 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
                 volume_bytes=cnpg.volume_bytes(manifest, "walStorage") or cnpg.volume_bytes(manifest),
                 free_bytes=partial(free_wal_bytes, PodDatabase(kube, cluster.namespace, instance.pod, "postgres")),
             )
-
-
-def _read_restore_id(kube: KubeClient) -> str:
-    """Return the restore that built the cluster. The account for backups may list ConfigMaps, but not get one."""
-    try:
-        found = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
-    except KubeRefused as error:
-        if error.transient:
-            raise
-        return ""
-    return next((fields.text(item, "data", "restore") for item in found.get("items") or ()), "")
 
 
 def free_wal_bytes(pod: PodDatabase) -> int | None:

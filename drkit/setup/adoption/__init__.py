@@ -1,0 +1,1 @@
+"""Adoption: making a restored cluster the one that drkit protects."""

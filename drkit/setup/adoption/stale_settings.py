@@ -1,0 +1,47 @@
+"""The settings that a restore may have made wrong, and that only the user can decide."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DsnDatabase, Target
+from drkit.common.config.setup_names import find_name_owner
+from drkit.common.findings import Finding, Severity
+from drkit.providers.hetzner import project
+from drkit.steps.restore_journal import RestoreHistory
+from drkit.target.infrastructure import HETZNER
+from drkit.target.machines import CreatedServer
+
+
+def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> Iterator[Finding]:
+    """Yield a warning for each of them, given the configuration after the switch."""
+    for message, hint in _review(config, file, history):
+        yield Finding(severity=Severity.WARNING, subject="settings", message=message, hint=hint)
+
+
+def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tuple[str, str]]:
+    name = history.plan.target
+    target = config.targets.get(name, Target())
+    owner = find_name_owner(config.cluster.name, besides=file)
+    if owner and owner[1].cluster.restored_by != history.restore_id:
+        yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
+    if config.cronjobs.model_dump(exclude_defaults=True):
+        yield "the CronJobs need the new servers and host keys", "drkit cronjobs render --to DIR, then apply them"
+    sources = {entry.name: entry.dsn for entry in config.databases if isinstance(entry, DsnDatabase)}
+    if moved := [entry.name for entry in target.databases if sources.get(entry.name, entry.dsn) != entry.dsn]:
+        yield (
+            f"backups still read {', '.join(moved)} at the old address",
+            f"once your applications use the restored copy, move its dsn from targets.{name} to databases",
+        )
+    if target.datastore_endpoint or (target.servers and not target.creates_servers):
+        yield f"targets.{name} is now in use", "give it unused servers or databases for the next disaster"
+    servers = {created.server.name for created in CreatedServer.all_of(history).values()}
+    for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():
+        if token and target.provider == HETZNER and target.token not in (None, token):
+            listed = project.read_project(secrets.fetch(token, key), project.cloud_endpoint())["servers"]
+            if servers.isdisjoint(server["name"] for server in listed):
+                yield f"{key} does not see the new servers", "replace it with a token of their project"

@@ -1,0 +1,269 @@
+"""Adoption after a restore's journal, with a real API server, sshd, Borg and PostgreSQL. The node is a directory."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pyrage
+import pytest
+from typer.testing import CliRunner, Result
+
+from drkit.backup.escrow.open_bundle import decrypt_bundle
+from drkit.cli.main import app
+from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.common import process
+from drkit.common.config.loader import edit_config, load_config
+from drkit.common.host_keys import trusted_host_keys
+from drkit.providers.provider import ProvisionedServer
+from drkit.restore.fencing import MovedTraffic
+from drkit.restore.provision import CreateNetwork
+from drkit.restore.restore_report import build_report
+from drkit.restore.traffic_cutover import UpdatedDns
+from drkit.setup.adoption.switch_config import revert_config, switch_config
+from drkit.sources.k3s.restore.stale_objects import build_restore_record
+from drkit.steps.recovered_points import RECOVERED
+from drkit.steps.restore_journal import AttemptEntry, CopiesEntry, RestoreHistory, StatusEntry, read_history
+from drkit.steps.restore_summaries import RunStatus
+from drkit.steps.step_results import GivenUp, StepResult
+from drkit.target.machines import CreatedServer, NewNode
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer
+from tests.contract.node_suite import shell_host
+from tests.support.builders import NOON
+from tests.support.every_kind import create_node
+from tests.support.lab.planes import Plane, plane
+from tests.support.restore.planning import machine_plan
+from tests.support.restore.step_runner import RESTORE_ID, write_journal
+
+pytestmark = pytest.mark.slow
+
+NEW = "k3s-w1-r4a8d29"
+CONFIG = """\
+# A comment of the user.
+cluster:
+  name: shop
+  kubeconfig: kubeconfig
+  ssh: {{key: {key}, known_hosts: known_hosts}}
+  servers:
+    - {{name: k3s-w1, address: 127.0.0.2}}
+
+# The vaults.
+vaults:
+  cluster: {{url: cluster, passphrase: {{file: passphrase}}}}
+  databases: {{url: databases, passphrase: {{file: passphrase}}}}
+databases: [{{name: shop, dsn: {{file: dsn}}}}]
+schedule: {{external: true}}
+drills: {{watchdog: 127.0.0.2, address: 192.0.2.1}}
+escrow: {{recipients: [{recipient}]}}
+targets:
+  production: {{provider: ssh, servers: [{{name: k3s-w1, address: 127.0.0.2}}]}}
+  new: {{provider: hetzner, token: {{file: passphrase}}, ssh: {{user: {user}, key: {key}, port: {port}}}}}
+"""
+
+
+def drkit(*arguments: str, expect: int = 0) -> Result:
+    result = CliRunner().invoke(app, list(arguments))
+    assert result.exit_code == expect, result.output
+    return result
+
+
+@pytest.fixture(scope="module")
+def new_cluster() -> Iterator[tuple[Plane, BorgServer]]:
+    with plane() as api, shell_host() as host:
+        api.make([build_restore_record(RESTORE_ID)])
+        yield api, host
+
+
+@dataclass
+class Machine:
+    """The old cluster was at 127.0.0.2, and the new one is at 127.0.0.1."""
+
+    file: Path
+    host_key: str
+    patch: pytest.MonkeyPatch
+
+    def finish_restore(self, *results: StepResult, restore_id: str = RESTORE_ID) -> RestoreHistory:
+        """Write the journal of a rebuild, and let ``drkit restore`` return its report."""
+        server = ProvisionedServer(
+            NEW, "k3s-w1", "127.0.0.1", private=("10.0.0.3",), host_keys=(self.host_key,), provider_id="hcloud://42"
+        )
+        done = {"server k3s-w1": CreatedServer(server=server, node=NewNode(NEW, "server", server.private))}
+        others = {str(number): item for number, item in enumerate(results or [MovedTraffic(addresses=("192.0.2.9",))])}
+        journal = write_journal(
+            machine_plan(load_config(self.file), "new", "k3s-w1").replace(steps=(CreateNetwork(),)),
+            AttemptEntry(at=NOON),
+            *(StatusEntry(step="network", status=status, since=1) for status in (RunStatus.STARTED, RunStatus.DONE)),
+            CopiesEntry(copies={"database/shop": RECOVERED}),
+            *(StatusEntry(step=step, status=RunStatus.DONE, result=item) for step, item in (done | others).items()),
+            StatusEntry(status=RunStatus.FINISHED),
+            restore_id=restore_id,
+        )
+        history = read_history(journal.path)
+        self.patch.setattr("drkit.restore.run.restore", lambda *_: build_report(history.plan, history))
+        return history
+
+    def use_home(self, home: Path) -> None:
+        for variable in ("HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
+            self.patch.setenv(variable, str(home / variable))
+        self.patch.chdir(home)
+
+    def use_directory_node(self) -> None:
+        """Give each node the files of k3s, which the sshd on this machine does not have."""
+        node = create_node(self.file.parent)
+        node.path("/etc/os-release").write_text("ID=debian\n")
+
+        def named(name: str) -> Any:
+            node.name = name
+            return node
+
+        self.patch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: True)
+        self.patch.setattr("drkit.cluster.nodes.inventory.LocalNode", named)
+
+
+@pytest.fixture
+def machine(
+    new_cluster: tuple[Plane, BorgServer],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    postgres: LabPostgres,
+    small_database: str,
+) -> Machine:
+    (api, host), identity = new_cluster, pyrage.x25519.Identity.generate()
+    other_key = host.key.with_suffix(".pub").read_text().strip()
+    files = {
+        "drkit.yaml": CONFIG.format(
+            key=host.key, port=host.port, user=getpass.getuser(), recipient=identity.to_public()
+        ),
+        "kubeconfig": api.running.kubeconfig.read_text().replace("127.0.0.1", "127.0.0.2"),
+        "known_hosts": f"[127.0.0.1]:{host.port} {other_key}\nbastion {other_key}\n",
+        "passphrase": "correct horse battery staple",
+        "dsn": postgres.address(small_database),
+        "escrow-key": str(identity),
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: False)
+    machine = Machine(tmp_path / "drkit.yaml", " ".join(host.known_hosts.read_text().split()[1:3]), monkeypatch)
+    machine.use_home(tmp_path)
+    return machine
+
+
+def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) -> None:
+    before, history = load_config(machine.file), machine.finish_restore()
+    switch_config(machine.file, history)
+    config = load_config(machine.file)
+    ssh, kubeconfig = config.cluster.ssh, config.cluster.kubeconfig
+    assert [(server.name, server.address) for server in config.cluster.servers] == [(NEW, "127.0.0.1")]
+    assert config.targets["production"].servers == config.cluster.servers
+    assert (config.drills.watchdog, config.drills.address) == ("127.0.0.1", "192.0.2.9")
+    for address in ("127.0.0.1", "10.0.0.3"):
+        (key,) = trusted_host_keys(address, ssh.port or 0, ssh.known_hosts)
+        assert key.key in machine.host_key
+    assert trusted_host_keys("bastion", 22, ssh.known_hosts)
+    assert isinstance(kubeconfig, Path)
+    assert load_kubeconfig(kubeconfig).credentials == load_kubeconfig(Path("kubeconfig")).credentials
+    assert "# A comment of the user." in machine.file.read_text()
+    assert "# The vaults.\nvaults:" in machine.file.read_text()
+
+    edited = edit_config(machine.file.read_text(), {("cluster", "kubeconfig"): "ssh", ("stall_timeout",): 5})
+    machine.file.write_text(edited)
+    switch_config(machine.file, history)
+    assert machine.file.read_text() == edited
+    assert revert_config(machine.file, RESTORE_ID)
+    assert load_config(machine.file).model_dump() == before.model_dump() | {"stall_timeout": 5}
+    assert not revert_config(machine.file, RESTORE_ID)
+
+
+def test_kubeconfig_of_another_cluster_is_not_kept(machine: Machine, new_cluster: tuple[Plane, BorgServer]) -> None:
+    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
+    switch_config(machine.file, machine.finish_restore(restore_id="another"))
+    assert load_config(machine.file).cluster.kubeconfig == "ssh"
+
+
+def test_failed_adoption_changes_nothing_and_keeps_the_restore(machine: Machine) -> None:
+    machine.host_key = " ".join(Path("known_hosts").read_text().split()[1:3])
+    machine.finish_restore()
+    before = machine.file.read_text()
+    lines = drkit("restore", "--to", "new").stdout.splitlines()
+    assert lines[0] == "to do:"
+    assert "the new cluster has no backups yet" in lines[1]
+    assert lines[-1].startswith("restored to new")
+    assert "host key has changed" in drkit("adopt", expect=3).stdout
+    assert machine.file.read_text() == before
+
+
+@pytest.mark.parametrize("fault", [KeyboardInterrupt, ZeroDivisionError])
+def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: type[BaseException]) -> None:
+    def fail(*_: object) -> None:
+        raise fault
+
+    machine.use_directory_node()
+    machine.finish_restore()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("drkit.backup.backup_run.create_point", fail)
+        patch.setattr(process, "stop_all", lambda: None)  # the servers are children of this process too
+        report = json.loads(drkit("restore", "--to", "new", "--json").stdout)
+    assert report["verified"]
+    assert "drkit adopt" in report["todo"][0]["hint"]
+    assert "restored in a test" in drkit("adopt").stdout
+    assert "drkit adopt" not in Path(report["report"]).read_text()
+
+
+@pytest.mark.parametrize(
+    ("results", "options", "expected"),
+    [
+        ([], ["--no-adopt"], "drkit adopt"),
+        ([MovedTraffic(addresses=("192.0.2.9",), is_new_entry=True)], [], "send your users to 192.0.2.9"),
+        ([UpdatedDns(addresses=("192.0.2.9",), records={"a.test A": "by hand"})], [], "records: a.test A 192.0.2.9"),
+        ([MovedTraffic(), GivenUp(sources=("database/shop",))], [], "restore database/shop, then: drkit adopt"),
+    ],
+)
+def test_adoption_waits_for_the_user(
+    machine: Machine, results: list[StepResult], options: list[str], expected: str
+) -> None:
+    machine.finish_restore(*results)
+    assert expected in drkit("restore", "--to", "new", *options).stdout
+    assert not load_config(machine.file).cluster.restored_by
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_blank_machine_protects_the_new_cluster(
+    machine: Machine, new_cluster: tuple[Plane, BorgServer], *, in_memory: bool
+) -> None:
+    machine.use_directory_node()
+    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
+    drkit("backup")
+    drkit("keys", "export", "--to", "escrow.age")
+    bundle, identity = Path("escrow.age").absolute(), Path("escrow-key").absolute()
+    Path("passphrase").unlink()
+    with TemporaryDirectory(dir="/var/tmp") as home, TemporaryDirectory(dir="/dev/shm") as memory:
+        machine.use_home(Path(home))
+        machine.finish_restore()
+        options = ["--escrow", str(bundle)]
+        if in_memory:
+            drkit("keys", "open", "--bundle", str(bundle), "--identity", str(identity), "--into", memory)
+            options = ["--config", f"{memory}/drkit.yaml"]
+            drkit("keys", "check", *options)
+            assert "in memory" in drkit("schedule", "unit", *options).stderr
+        report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
+        shutil.rmtree(memory)
+        move, hand_back = (task["message"] for task in report["todo"])
+        assert NEW in decrypt_bundle(Path(move.split()[4]), identity).config
+        assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
+        page = Path(report["report"]).read_text()
+        assert page.index("Terraform") < page.index("measured RTO")
+        drkit("keys", "check")
+        status = json.loads(drkit("status", "--json", expect=24).stdout)  # the vaults are on this machine
+        assert all(source["verified_at"] and not source["removed"] for source in status["sources"])
+        diff = json.loads(drkit("points", "diff", "--json").stdout)
+        assert f"server-files/{NEW}" in diff["compared"][0]["sources"]
+        assert [change for change in diff["changes"] if change["item"] == "source"] == []
+        (found,) = json.loads(drkit("find", "server-files", "--json").stdout)["items"]
+        assert (found["name"], found["missing_since"]) == (f"server-files/{NEW}", None)
