@@ -149,7 +149,7 @@ def _restore_target_lines(topology: LabTopology) -> list[str]:
         [node.member for node in topology.by_role(role)] for role in (ContainerRole.SERVER, ContainerRole.AGENT)
     )
     return [
-        "# `drkit lab rehearse` restores to this target. A stand-in for Hetzner's API creates containers as servers.",
+        "# Restore to this target in `drkit lab shell`, where a stand-in for Hetzner's API creates containers.",
         "health:",
         *(f"  - {{url: {json.dumps(f'http://{host}/health')}}}" for host in hosts),
         "targets:",

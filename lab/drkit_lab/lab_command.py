@@ -1,4 +1,4 @@
-"""``drkit lab``: up, status, down, balancer, rehearse."""
+"""``drkit lab``: up, status, down, balancer, shell, lose, rehearse."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from drkit.cli.common import (
 )
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit_lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
-from drkit_lab.topology import MAX_AGENTS, MAX_SERVERS, LabDatastore, LabSpec
+from drkit_lab.topology import LAB_VARIABLE, MAX_AGENTS, MAX_SERVERS, LabDatastore, LabSpec
 
 NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
 
@@ -34,6 +34,8 @@ def add_to(app: typer.Typer) -> None:
     group.command("status", epilog=exit_codes_help(16))(status)
     group.command("down", epilog=exit_codes_help(16))(down)
     group.command("balancer", epilog=exit_codes_help(16))(balancer)
+    group.command("shell", epilog=exit_codes_help(16))(shell)
+    group.command("lose", epilog=exit_codes_help(16))(lose)
     group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
     app.add_typer(group, name="lab", rich_help_panel="Rehearse")
 
@@ -171,6 +173,48 @@ def balancer(
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:
         print_line(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
+
+
+@handle_errors
+def shell(name: NameOption = "lab", as_json: JsonOption = False) -> None:
+    """Open a shell in which the lab is your Hetzner project.
+
+    The runbooks work there as written: drkit restore --to new-cluster creates containers as servers.
+    """
+    from drkit.common.progress import PlainReporter
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import practice
+
+    code = practice.run_shell(client, LabSpec(name).name, PlainReporter())
+    if as_json:
+        show_json({"name": name, "exit_code": code})
+    raise typer.Exit(code)
+
+
+@handle_errors
+def lose(
+    name: Annotated[str, typer.Option("--name", envvar=LAB_VARIABLE, help="Name of the lab.")] = "lab",
+    as_json: JsonOption = False,
+) -> None:
+    """Delete every server of a lab, to practice a restore.
+
+    The Storage Box, the load balancer and the DNS server stay.
+    """
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import practice
+
+    with reporter() as progress:
+        deleted = practice.lose_servers(client, LabSpec(name).name, progress)
+    if as_json:
+        show_json({"name": name, "deleted": deleted})
+    else:
+        print_lines([f"lab {name}: deleted {', '.join(deleted) or 'nothing'}", "next: drkit runbook every-server-lost"])
 
 
 class RehearsalDrill(StrEnum):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 
 from docker import DockerClient
 from docker.errors import DockerException
@@ -54,8 +55,8 @@ class LabProvider:
 
     name = "lab"
 
-    def __init__(self, engine: DockerClient, lab: str, reporter: Reporter) -> None:
-        self._engine, self._name, self._reporter = engine, lab, reporter
+    def __init__(self, engine: DockerClient, lab: str, reporter: Reporter, images: Path | None = None) -> None:
+        self._engine, self._name, self._reporter, self._images = engine, lab, reporter, images
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
         with _open_lab(self._engine, self._name) as lab:
@@ -93,6 +94,7 @@ class LabProvider:
                 container = None
             node = running_lab.ExtraNode(
                 member=name,
+                images=self._images,
                 volume_id=naming.short_id(desired.restore_id),
                 authorized_keys=tuple(ssh_key.public_key for ssh_key in desired.keys),
                 labels={

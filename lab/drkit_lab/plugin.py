@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 
 from drkit.cluster.views.workload_views import WorkloadView
@@ -9,28 +10,33 @@ from drkit.common.progress import Reporter
 from drkit.providers.plugins import ProviderPlugin
 from drkit.providers.power_control import BalancerCheck, PowerControl
 from drkit.providers.provider import Provider
-from drkit_lab import docker_engine
+from drkit_lab import containers, docker_engine
 from drkit_lab.balancer_checks import read_lab_health_checks
 from drkit_lab.lab_provider import LabPower, LabProvider
+from drkit_lab.topology import LAB_VARIABLE
 
 _CAVEAT = "these windows neither prove nor refute what is claimed of the reference cluster"
 
 
 class LabPlugin(ProviderPlugin):
-    """Servers are containers of the lab that has the cluster's name."""
+    """Servers are containers of the lab that has the cluster's name, or else of the one whose shell this is."""
 
     disposable = True
     default_server = ("node", "node", "lab")
     default_balancer = "balancer"
 
     def create_provider(self, cluster: str, reporter: Reporter) -> Provider:
-        return LabProvider(docker_engine.connect(), cluster, reporter)
+        from drkit_lab.practice import find_workload_archive  # noqa: PLC0415 - slow to import
+
+        engine, lab = docker_engine.connect(), _find_lab(cluster)
+        images = find_workload_archive(engine, lab, reporter) if containers.find_lab(engine, lab) else None
+        return LabProvider(engine, lab, reporter, images)
 
     def create_power_control(self, cluster: str) -> PowerControl:
-        return LabPower(docker_engine.connect(), cluster)
+        return LabPower(docker_engine.connect(), _find_lab(cluster))
 
     def balancer_checks(self, cluster: str) -> tuple[BalancerCheck, ...]:
-        return read_lab_health_checks(cluster)
+        return read_lab_health_checks(_find_lab(cluster))
 
     def drill_caveats(self, workloads: Iterable[WorkloadView]) -> tuple[str, ...]:
         names = find_stand_ins(workloads)
@@ -41,6 +47,11 @@ class LabPlugin(ProviderPlugin):
 
 
 PROVIDER = LabPlugin()
+
+
+def _find_lab(cluster: str) -> str:
+    shell = os.environ.get(LAB_VARIABLE)
+    return shell if shell and containers.find_lab(docker_engine.connect(), cluster) is None else cluster
 
 
 def find_stand_ins(workloads: Iterable[WorkloadView]) -> tuple[str, ...]:

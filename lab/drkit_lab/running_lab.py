@@ -25,7 +25,16 @@ from drkit_lab.generated_files import ContainerFile
 from drkit_lab.image_build import ensure_lab_node, image_exists, k3s_capabilities
 from drkit_lab.preloaded_image import AIRGAP_ARCHIVE, preloaded_tag
 from drkit_lab.routing_config import HaproxyCheck, HaproxyState, LabDnsState
-from drkit_lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, LabTopology, docker_name, extra_container
+from drkit_lab.topology import (
+    ROLE_LABEL,
+    SPARE_OCTETS,
+    SSH_PORT,
+    ContainerRole,
+    LabSpec,
+    LabTopology,
+    docker_name,
+    extra_container,
+)
 
 _BOOT_SECONDS = 120.0
 _ADDRESS_LOCK_SECONDS = 300.0
@@ -69,13 +78,26 @@ def require_lab(engine: DockerClient, name: str) -> LabTopology:
     """
     lab = containers.find_lab(engine, name)
     if lab is None:
-        raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
+        raise PreflightFailed(
+            f"there is no lab {name}", f"create it: drkit lab up --name {name}; or use another lab in: drkit lab shell"
+        )
     return lab
 
 
 def find_member(engine: DockerClient, lab: LabTopology, member: str) -> Container | None:
     """Return a container by its name within the lab, or None."""
     return containers.find_container(engine, docker_name(lab.spec.name, member))
+
+
+def list_restored_nodes(engine: DockerClient, lab: LabTopology) -> dict[str, Container]:
+    """Return the nodes that were added to a lab, by their current name."""
+    prefix, original = docker_name(lab.spec.name, ""), {node.address for node in lab.nodes}
+    return {
+        str(container.name).removeprefix(prefix): container
+        for container in containers.list_members(engine, lab.spec.name)
+        if container.labels.get(ROLE_LABEL) == ContainerRole.SERVER
+        and container_address(container, lab) not in original
+    }
 
 
 def create_node(engine: DockerClient, lab: LabTopology, node: ExtraNode, reporter: Reporter) -> Container:

@@ -17,6 +17,8 @@ MAX_AGENTS = 50
 MAX_GIB = 4096
 
 ROLE_LABEL = f"{LABEL}.role"
+LAB_VARIABLE = "DRKIT_LAB"
+"""The name of the lab in which ``drkit lab shell`` runs."""
 MEMBER_LABEL = f"{LABEL}.member"
 
 CAPABILITIES = (

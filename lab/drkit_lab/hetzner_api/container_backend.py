@@ -17,6 +17,7 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
+from drkit.providers.naming import original_name
 from drkit_lab import containers, routing_config, running_lab
 from drkit_lab.containers import RUNNING
 from drkit_lab.docker_engine import LABEL
@@ -232,11 +233,14 @@ def serve_lab_api(
     token: str,
     reporter: Reporter,
     images: Path | None = None,
+    *,
+    with_restored: bool = False,
 ) -> Iterator[HetznerStandIn]:
     """Serve the API for a running lab. Containers created through the API outlive the context.
 
     Args:
         images: an archive of the workload's images to copy to each new server.
+        with_restored: also import the nodes that earlier restores have added.
 
     Raises:
         PreflightFailed: the lab does not exist.
@@ -244,11 +248,13 @@ def serve_lab_api(
     """
     lab = running_lab.require_lab(engine, name)
     with serve_api(ContainerBackend(engine, lab, reporter, images), token) as api:
-        import_lab(api.project, engine, lab)
+        import_lab(api.project, engine, lab, running_lab.list_restored_nodes(engine, lab) if with_restored else {})
         yield api
 
 
-def import_lab(project: SimulatedProject, engine: DockerClient, lab: LabTopology) -> None:
+def import_lab(
+    project: SimulatedProject, engine: DockerClient, lab: LabTopology, restored: Mapping[str, Container]
+) -> None:
     """Add a lab's network, SSH key, nodes, load balancer and DNS zone to a project.
 
     Raises:
@@ -265,26 +271,36 @@ def import_lab(project: SimulatedProject, engine: DockerClient, lab: LabTopology
         public = LabFiles(directory).public_key(NODE_KEY)
         key = create_ssh_key(project, {"name": lab.network, "public_key": public})
         server_ids = {}
-        for node in lab.nodes:
-            container = containers.find_container(engine, node.name)
+        roles = {node.member: node.role for node in lab.nodes}
+        for member in dict.fromkeys((*roles, *restored)):
+            container = running_lab.find_member(engine, lab, member)
             if container is None:
                 continue
             body = {
-                "name": node.member,
+                "name": member,
                 "server_type": SERVER_TYPE,
                 "image": IMAGE,
                 "location": LOCATION,
                 "networks": [network["id"]],
                 "ssh_keys": [key["id"]],
-                "labels": {"cluster": lab.spec.name, "role": str(node.role)},
+                "labels": {"cluster": lab.spec.name, "role": str(roles.get(original_name(member), "server"))},
                 "start_after_create": container.status == RUNNING,
             }
-            server_ids[node.member] = server_handlers.create_server(project, body)["server"]["id"]
-        targets = [server_ids[node.member] for node in lab.ingress if node.member in server_ids]
+            server_ids[member] = server_handlers.create_server(project, body)["server"]["id"]
+        targets = [server_ids[member] for member in _ingress_members(engine, lab, restored) if member in server_ids]
         _import_balancer(project, engine, lab, network["id"], targets)
         _import_zone(project, engine, lab)
         project.sync_paused = False
     _wait_for_actions(project)
+
+
+def _ingress_members(engine: DockerClient, lab: LabTopology, restored: Mapping[str, Container]) -> list[str]:
+    """Return the restored nodes that have the traffic, or else the lab's own."""
+    addresses = running_lab.read_balancer(
+        engine.containers.get(lab.first(ContainerRole.BALANCER).name)
+    ).targets.values()
+    serving = [name for name, node in restored.items() if running_lab.container_address(node, lab) in addresses]
+    return serving or [node.member for node in lab.ingress]
 
 
 def _import_balancer(

@@ -25,6 +25,7 @@ from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
+from drkit.common.waiting import poll
 from drkit.drill import cluster_health
 from drkit_lab import containers, docker_engine, releases, routing_config, running_lab
 from drkit_lab.generated_files import TOKEN, ContainerFile, LabFiles
@@ -37,7 +38,14 @@ _HEALTHY_SECONDS = 300.0
 _WEB_SECONDS = 60.0
 _WEBHOOK_SECONDS = 60.0
 _API_RESTART_SECONDS = 120.0
-_API_DOWN = ("connection refused", "was refused", "apiserver not ready")
+_API_DOWN = (
+    "connection refused",
+    "was refused",
+    "apiserver not ready",
+    "i/o timeout",
+    "request timed out",
+    "unable to handle the request",
+)
 _HTTP_TIMEOUT_SECONDS = 8.0
 _UPLOAD_DIRECTORY = "/var/lib/lab/workload"
 _TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
@@ -145,7 +153,12 @@ class _ServerShell:
         self.container = container
 
     def kubectl(self, *arguments: str) -> str:
-        status, output = docker_engine.exec_in(self.container, "k3s", "kubectl", *arguments)
+        # On a busy host, the handshake times out. Nothing was sent by then, so every command can be repeated.
+        status, output = poll(
+            lambda: docker_engine.exec_in(self.container, "k3s", "kubectl", *arguments),
+            until=lambda result: result[0] == 0 or "TLS handshake timeout" not in result[1],
+            seconds=_API_RESTART_SECONDS,
+        )
         if status != 0:
             raise DrkitError(f"kubectl {' '.join(arguments[:3])} failed\n{process.tail(output)}")
         return output
