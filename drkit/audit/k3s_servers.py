@@ -19,7 +19,7 @@ from ruamel.yaml.error import YAMLError
 from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
 from drkit.cluster import k3s
 from drkit.cluster.nodes import datastore_type, inventory
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import connect_machine
 from drkit.cluster.nodes.k3s_settings import read_matching_files
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.views.data_views import SecretView
@@ -183,7 +183,7 @@ class _ServerInspection:
 
 def _inspect_server(machine: NodeView, cluster: ClusterConfig) -> _ServerInspection:
     result = _ServerInspection()
-    node = connect_node(machine.name, machine.address, cluster.ssh)
+    node = connect_machine(cluster, machine)
     try:
         result.k3s_args = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
         server = datastore_type.inspect_server(node)

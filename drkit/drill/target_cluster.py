@@ -15,7 +15,7 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_port_open
+from drkit.cluster.nodes.inventory import cluster_machines, connect_machine, connect_node, is_port_open
 from drkit.cluster.nodes.node import Node
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
@@ -99,7 +99,7 @@ def open_target_cluster(config: Config, config_file: Path, reporter: Reporter) -
             "cluster.kubeconfig: a drill needs the cluster's API", "set the path of a kubeconfig, or kubeconfig: ssh"
         )
     machines = cluster_machines(cluster, connected)
-    nodes = {machine.name: connect_node(machine.name, machine.address, cluster.ssh) for machine in machines}
+    nodes = {machine.name: connect_machine(cluster, machine) for machine in machines}
     servers = tuple(machine.name for machine in machines if machine.is_server)
     hosts = [nodes[name] for name in servers]
     power = _connect_provider(config, reporter)

@@ -21,7 +21,7 @@ from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import datastore_type, inventory
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import connect_machine
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.node_view import NodeView
@@ -70,7 +70,7 @@ def _check_api(api: HttpApi) -> str:
 
 
 def _check_node(config: Config, machine: NodeView) -> Finding:
-    node = connect_node(machine.name, machine.address, config.cluster.ssh)
+    node = connect_machine(config.cluster, machine)
     try:
         return _inspect_node(node, machine)
     except DeadlineExceeded as error:

@@ -245,7 +245,7 @@ def test_certificates_are_found_in_a_custom_data_directory(tmp_path: Path, monke
         "/srv/k3s/server/tls/admin.crt": Authority("k3s-client-ca", NOW).sign("admin", NOW).decode(),
     }
     node = DirectoryNode(tmp_path, files)
-    monkeypatch.setattr(k3s_servers, "connect_node", lambda *_: node)
+    monkeypatch.setattr(k3s_servers, "connect_machine", lambda *_: node)
     found = k3s_servers.with_servers(hardened(), ClusterConfig()).certificates
     assert "k3s-mgr: /srv/k3s/server/tls/admin.crt" in [certificate.location for certificate in found]
 

@@ -185,7 +185,7 @@ def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
     document = json.loads(CliRunner().invoke(app, [*args, "--json"]).stdout)
     assert document["names"] == {"new target": "rebuilt"}
     assert document["notes"][0].startswith("The newest recovery point is not known")
-    assert "drkit restore --to rebuilt --plan" in document["text"]
+    assert "drkit restore --to rebuilt\n" in document["text"]
     listed = json.loads(CliRunner().invoke(app, ["runbook", "--json"]).stdout)["situations"]
     assert [entry["situation"] for entry in listed] == list(PAGES)
 
