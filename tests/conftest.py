@@ -122,7 +122,10 @@ def lab_directory() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
     """Run the shared PostgreSQL server. Each test creates its own databases in it."""
+    others = set(process._children)
     with lab_postgres.server(lab_directory) as running:
+        for child in process._children - others:  # a test of a shutdown stops all tracked children
+            process.untrack(child)
         yield running
 
 
