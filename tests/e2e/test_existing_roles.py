@@ -72,3 +72,11 @@ def test_roles_of_a_server_in_use_are_compared_but_not_redefined(source: CaseSer
 def test_database_needs_the_roles_that_read_all_data(source: CaseServer, tmp_path: Path) -> None:
     source.sql("create role auditor login in role pg_read_all_data; create role stranger login")
     assert {"auditor", "stranger"} & set(back_up(source.access(), tmp_path).entry.details["roles"]) == {"auditor"}
+
+
+def test_timeout_of_one_database_does_not_cost_the_roles(target: CaseServer) -> None:
+    target.sql("".join(f"create role user{number};" for number in range(2000)))
+    target.sql(f"alter database {NAME} set statement_timeout = 1")
+    dumped = roles.dump_globals(target.postgres.dsn(NAME), target.postgres.major, (), role="none")
+    assert dumped.passwords
+    assert b"CREATE ROLE user1999;" in dumped.sql

@@ -58,17 +58,26 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
     ]
     with libpq_environment(dsn) as (env, fds):
         env["PGDATESTYLE"] = "ISO"  # unlike pg_dump, pg_dumpall prints VALID UNTIL in the database's style
-        result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
+        result = _run_dumpall(base, env, fds)
         if result.status == 0:
             return RoleDump(result.stdout, passwords=True)
         # Only a superuser may read pg_authid, but pg_roles is public.
-        fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
+        fallback = _run_dumpall([*base, "--no-role-passwords"], env, fds)
     if fallback.status != 0:
         raise SourceFailed(
             f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n"
             + process.tail(public_messages(fallback.stderr))
         )
     return RoleDump(fallback.stdout, passwords=False)
+
+
+def _run_dumpall(argv: Sequence[str], env: dict[str, str], fds: tuple[int, ...]) -> process.Completed:
+    """Override the database's timeout, which pg_dumpall keeps. Only if needed: poolers refuse start-up options."""
+    result = process.run(argv, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
+    if result.status == 0 or "timeout" not in result.stderr:
+        return result
+    options = f"{env.get('PGOPTIONS', '')} -c statement_timeout=0 -c lock_timeout=0"
+    return process.run(argv, deadline=_TIMEOUT_SECONDS, env={**env, "PGOPTIONS": options}, pass_fds=fds)
 
 
 def _quote_conninfo(value: str) -> str:
