@@ -83,6 +83,7 @@ def test_dump_reaches_no_file_and_no_network(
             LOAD DATA LOCAL INFILE '{outside}/secret' INTO TABLE app.t;
             INSTALL SONAME 'ha_federatedx';
             CREATE TABLE app.f ENGINE = FEDERATED CONNECTION = 'mysql://u@127.0.0.1:{listener.getsockname()[1]}/a/b';\n"""
+        attack = re.sub(r"\n +", "\n", attack)  # the client opens a local file only if LOAD starts the statement
         entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": f"{attack}-- end".encode()})
         assert pod.verify(entry).problems == ("app.t has 0 of 1 rows",)
         listener.settimeout(0)
