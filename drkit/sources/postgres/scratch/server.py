@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -166,7 +167,8 @@ class ScratchSeed:
             if scratch.directory != sockets:
                 # The server needs the path until it has set the socket's mode.
                 if "listening on Unix socket" in _read_log(log, 0):
-                    scratch = scratch.move_socket(sockets)
+                    with suppress(FileNotFoundError):  # a server that has failed removes it just before it exits
+                        scratch = scratch.move_socket(sockets)
                 return None
             if (sockets / SOCKET).is_symlink():
                 return False
