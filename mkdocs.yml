@@ -43,6 +43,7 @@ nav:
       - Verification and retention: guides/verify.md
       - Key escrow: guides/escrow.md
   - Restore:
+      - A namespace, file or database: guides/undo.md
       - A cluster: guides/restore.md
       - PostgreSQL: guides/databases.md
       - Kubernetes objects: guides/objects.md

@@ -18,14 +18,14 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
-from drkit.common.config.sections import CnpgDatabase, Server, Target
+from drkit.common.config.sections import LIVE_TARGET, CnpgDatabase, Server, Target
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.pages import render_page
 from drkit.common.values import Value
 from drkit.sources.kinds import find_kind
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog, read_catalog
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 from drkit.vault.points.signing import load_verifier
 
 DIRECTORY: Final = "runbooks"
@@ -86,7 +86,7 @@ def read_runbook(situation: str, config_file: Path | None) -> FilledPage:
     except DrkitError as error:
         summary = "The newest recovery point is not known" if config else "The configuration could not be loaded"
         return fill_page(page, collect_user_names(config, ()), [f"{summary}: {error.message.splitlines()[0]}"])
-    return fill_page(page, collect_user_names(config, catalog.points), list(_describe_catalog(catalog)))
+    return fill_page(page, collect_user_names(config, regular_points(catalog.points)), list(_describe_catalog(catalog)))
 
 
 def _describe_catalog(catalog: Catalog) -> Iterator[str]:
@@ -95,7 +95,7 @@ def _describe_catalog(catalog: Catalog) -> Iterator[str]:
     if not catalog.points:
         yield "There is no recovery point."
         return
-    point = catalog.points[0]
+    point = catalog.find("latest")
     suffix = "" if point.complete else ", which is incomplete"
     yield f"The newest recovery point is {point.id}, started at {format_timestamp(point.created)}{suffix}."
 
@@ -187,17 +187,16 @@ PLACEHOLDERS: Final = (
     Placeholder(
         "database",
         "docfast",
-        r"(?<=datname = ')docfast|(?<=database )docfast|(?<=rename to )docfast|(?<=main-db/)docfast",
+        r"(?<=datname = ')docfast|(?<=database )docfast|(?<=main-db/)docfast",
     ),
     Placeholder(
         "application's namespace",
         "docfast",
         r"(?<=--namespace )docfast|(?<=-n )docfast|(?<=manifests/)docfast|(?<==)docfast(?=-(?:before|copy))|"
-        r"(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|copy))",
+        r"(?<=undo )docfast|(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|copy))",
     ),
     Placeholder("application", "docfast", rf"(?<![\w/'-])docfast(?=-api)|(?<![\w/'-])docfast{_NAME_END}"),
     Placeholder("server", "k3s-mgr", rf"(?<![\w-])k3s-mgr{_NAME_END}"),
-    Placeholder("server's address", "192.0.2.10", r"(?<![\d.])192\.0\.2\.10(?![\d.])"),
     Placeholder("agent", "k3s-w1", rf"(?<![\w-])k3s-w1{_NAME_END}"),
     Placeholder("another agent", "k3s-w2", rf"(?<![\w-])k3s-w2{_NAME_END}"),
     Placeholder("load balancer", "k3s-lb", rf"(?<![\w-])k3s-lb{_NAME_END}"),
@@ -233,7 +232,11 @@ def _target_names(config: Config) -> dict[str, str | None]:
     creators = [str(target.provider) for target in others.values() if target.creates_servers]
     new = _pick_target(others, creators, "new-cluster") or _pick_target(others, (_SSH,), "")
     spare = _pick_target({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
-    names: dict[str, str | None] = {"new target": new, "spare target": spare, "live target": next(iter(live), None)}
+    names: dict[str, str | None] = {
+        "new target": new,
+        "spare target": spare,
+        "live target": next(iter(live), LIVE_TARGET),
+    }
     if spare is not None:
         target = config.targets[spare]
         jump = target.ssh.jump or config.cluster.ssh.jump
@@ -262,7 +265,6 @@ def _machine_names(config: Config) -> dict[str, str | None]:
     balancers = [target.load_balancer for target in config.targets.values()]
     return {
         "server": servers[0][0] if servers else None,
-        "server's address": servers[0][1] if servers else None,
         "agent": agents[0] if agents else None,
         "another agent": agents[min(1, len(agents) - 1)] if agents else None,
         "load balancer": next(filter(None, balancers), None),

@@ -71,6 +71,7 @@ def create_point(
     *,
     uncovered: Sequence[UncoveredVolume] = (),
     warnings: Sequence[str] = (),
+    before_undo: bool = False,
 ) -> BackupOutcome:
     """Lock and open the vaults, store every source, and seal the recovery point.
 
@@ -95,7 +96,7 @@ def create_point(
         point.date_after(ready.values())
         with point.removed_if_interrupted(ready):
             entries = point.store_sources(ready, failed)
-            outcome = point.seal(point.describe(entries, uncovered), signer, ready)
+            outcome = point.seal(point.describe(entries, uncovered, before_undo=before_undo), signer, ready)
         point.record_archives()
         return outcome
 
@@ -203,14 +204,16 @@ class _NewPoint:
         vault_order = {source.name: list(source.vaults) for source in sources}
         return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
 
-    def describe(self, stored: Sequence[SourceEntry], uncovered: Sequence[UncoveredVolume]) -> Descriptor:
+    def describe(
+        self, stored: Sequence[SourceEntry], uncovered: Sequence[UncoveredVolume], *, before_undo: bool
+    ) -> Descriptor:
         """Return the unsigned descriptor, or raise the reason why nothing was stored."""
         entries = tuple(self._fail_if_vault_full(entry) for entry in stored)
         used_vaults = {entry.vault for entry in entries if entry.stored}
         if not used_vaults:
             self._raise_nothing_stored(entries)
         self._report_shared_errors()
-        for name in used_vaults:
+        for name in () if before_undo else used_vaults:
             in_vault = [entry for entry in entries if entry.vault == name]
             self._source_names[name] = self._report_source_changes(name, in_vault)
         return Descriptor(
@@ -222,6 +225,7 @@ class _NewPoint:
             versions={"drkit": __version__},
             warnings=tuple(map(shorten, first_lines(self._warnings, _MAX_WARNINGS))),
             volumes=tuple(uncovered),
+            before_undo=before_undo,
             earlier=records_for_descriptor((self._vaults[name] for name in sorted(used_vaults)), self._cluster),
         )
 
@@ -242,7 +246,8 @@ class _NewPoint:
 
         def seal_vault(name: str) -> None:
             self._seal_in(self._writers[name], sealed, seal)
-            prepare_vaults.last_source_names(self._vaults[name], self._cluster).write(sorted(self._source_names[name]))
+            if (names := self._source_names.get(name)) is not None:
+                prepare_vaults.last_source_names(self._vaults[name], self._cluster).write(sorted(names))
 
         unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
         return BackupOutcome(sealed, unsealed, reviewed.shrinkage)

@@ -14,7 +14,7 @@ from drkit.sources.kinds import expected_sources, kind_of
 from drkit.steps.source_kind import PointDifference, diff_value
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.points.point import Point, SourceCopies
+from drkit.vault.points.point import Point, SourceCopies, regular_points
 from drkit.vault.points.selection import ExpectedSources, is_removed
 from drkit.vault.site import Site
 from drkit.vault.vault import Vault
@@ -39,7 +39,11 @@ def diff_points(site: Site, old: str, new: str, reporter: Reporter) -> PointDiff
     """Compare two points. Without ``old``, compare the last two backups of each source, up to ``new``."""
     catalog = site.read_catalog()
     later = catalog.find(new)
-    points = [later, catalog.find(old)] if old else catalog.points[catalog.points.index(later) :]
+    points = (
+        [later, catalog.find(old)]
+        if old
+        else [later, *regular_points(catalog.points[catalog.points.index(later) + 1 :])]
+    )
     # What is configured now says nothing about an earlier point.
     compared = pair_backups(points, replace(expected_sources(site.config), names=frozenset()))
     if not compared:

@@ -133,6 +133,8 @@ def _condition(point: Point) -> PointCondition:
 
 def describe_state(point: Point) -> str:
     """Describe whether a point is complete, naming any vault whose copy is not."""
+    if point.summary.before_undo and point.complete:
+        return "saved by undo"
     if not point.complete:
         return "partly pruned" if point.partly_pruned else "INCOMPLETE"
     notes = [f"incomplete in vault {name}" for name in point.incomplete_in]

@@ -25,7 +25,7 @@ from drkit.vault.points.missing_archives import (
     record_from_listing,
     recorded_archives,
 )
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 from drkit.vault.site import Site
 from drkit.vault.vault import Archive, Vault
 
@@ -95,7 +95,8 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             raise PreflightFailed(
                 f"cannot drop {point_id}: {_NEEDED_BY_RESTORE}", "drkit status shows how to finish it"
             )
-        _require_dispensable(point, points, expected_sources(site.config))
+        if not point.summary.before_undo:
+            _require_dispensable(point, regular_points(points), expected_sources(site.config))
         _snapshot_storage_boxes(site, survey, now, reporter)
         for vault in site.vaults:
             if vault in point.vaults or point.copies_in(vault):

@@ -10,9 +10,10 @@ from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.sources.kinds import find_kind
+from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.steps.request import parse_paths
 from drkit.steps.source_kind import ListedFile
-from drkit.vault.points.catalog import open_descriptor
+from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import SelectedSource, require_configured_vaults, select_newest, select_point
@@ -41,15 +42,20 @@ class PrintedItem(Value):
 def list_files(site: Site, point: str, source: str, path: str, reporter: Reporter) -> FileList:
     """Return the entries at or below a path. The point ``latest`` is the source's newest backup."""
     paths = parse_paths([path])
-    backup = _find_backup(site, point, source)
+    catalog = site.read_catalog()
+    selector = resolve_selector(source, known_sources(catalog.points))
+    backup = _find_backup(catalog, point, selector.name)
+    source, paths = backup.source.name, parse_paths([f"{selector.item}/{path}"]) if selector.item else paths
     files = read_backup(site, backup, partial(find_kind(source).list_files, paths=paths), reporter)
     return FileList(point=backup.point.id, source=source, files=files)
 
 
 def format_item(site: Site, point: str, name: str, reporter: Reporter) -> PrintedItem:
     """Return an item, named as by ``drkit find``. The point ``latest`` is its source's newest backup."""
-    kind = find_kind(name)
-    backup = _find_backup(site, point, kind.restorer.source_selector(name).partition(":")[0])
+    catalog = site.read_catalog()
+    selector = resolve_selector(name, known_sources(catalog.points))
+    kind, name = find_kind(selector.name), name if selector.item else selector.name
+    backup = _find_backup(catalog, point, kind.restorer.source_selector(selector.name))
     text = read_backup(site, backup, partial(kind.format_item, name=name), reporter)
     return PrintedItem(point=backup.point.id, name=name, text=text)
 
@@ -62,8 +68,7 @@ def read_backup(site: Site, backup: SelectedSource, read: Callable[[SourceEntry,
     return copies.with_fallback(lambda: read(copies[name], site.vaults[copies[name].vault]), reporter.warn)
 
 
-def _find_backup(site: Site, point: str, source: str) -> SelectedSource:
-    catalog = site.read_catalog()
+def _find_backup(catalog: Catalog, point: str, source: str) -> SelectedSource:
     named = catalog.find(point)
     if point == "latest":
         chosen = select_newest(catalog.points, only=[source]).chosen

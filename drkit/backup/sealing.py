@@ -34,7 +34,7 @@ from drkit.vault.points.descriptor import (
     encode_summary,
 )
 from drkit.vault.points.missing_archives import record_sealed_point, recorded_archives
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 from drkit.vault.points.signing import Signer
 from drkit.vault.vault import Archive, Vault, VaultListing
 
@@ -61,6 +61,8 @@ def review_point(
         vaults: the vaults in which the point is about to be sealed. The caller holds their locks.
         empty: the names of the vaults that are known to hold no earlier point.
     """
+    if descriptor.before_undo:
+        return PointReview(descriptor=descriptor)
     losses: list[Shrinkage] = []
     earlier: list[Point] = []
     for vault in vaults:
@@ -155,7 +157,7 @@ class _VaultHistory:
 
     def _recorded_points(self) -> Sequence[Point]:
         listing = recorded_archives(self._vault, self._cluster).read().listing(self._vault.name)
-        return catalog.build_catalog(self._cluster, [listing], self._verifier).points
+        return regular_points(catalog.build_catalog(self._cluster, [listing], self._verifier).points)
 
     def _copies_by_source(self, points: Iterable[Point]) -> defaultdict[str, list[tuple[Point, SourceEntry]]]:
         by_source = defaultdict(list)

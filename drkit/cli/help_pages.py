@@ -22,7 +22,7 @@ from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 _COMMAND_GROUPS = {
     "Set up": "init check keys",
     "Back up": "backup verify points find prune accept-loss vault",
-    "Restore": "restore restore-table extract adopt teardown runbook",
+    "Restore": "undo restore restore-table extract adopt teardown runbook",
     "Rehearse": "rehearse drill audit",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",
 }

@@ -25,6 +25,7 @@ from drkit.cli import (
     schedule,
     status,
     support_bundle,
+    undo,
     vault,
     verify,
 )
@@ -48,6 +49,7 @@ backup.add_to(app)
 points.add_to(app)
 verify.add_to(app)
 restore.add_to(app)
+undo.add_to(app)
 adopt.add_to(app)
 rehearse.add_to(app)
 vault.add_to(app)

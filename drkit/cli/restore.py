@@ -44,7 +44,6 @@ from drkit.cli.restore_options import (
     parse_taken,
 )
 from drkit.common.errors import UsageError
-from drkit.common.text_format import printable
 
 
 def add_to(app: typer.Typer) -> None:
@@ -198,9 +197,9 @@ def extract(
 
 @handle_errors
 def restore_table(
-    only: Annotated[list[str], typer.Option("--only", metavar="SOURCE", help="The database: database/NAME.")],
-    table: Annotated[str, typer.Option(metavar="NAME", help="The table in the backup.")],
+    only: Annotated[list[str], typer.Option("--only", metavar="SOURCE", help="The database: database/NAME[:TABLE].")],
     new_name: Annotated[str, typer.Option("--as", metavar="NAME", help="The name of the new table.")],
+    table: Annotated[str, typer.Option(metavar="NAME", help="The table in the backup.")] = "",
     where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows.")] = "",
     to: TargetOption = "",
     point: PointOption = "latest",
@@ -216,6 +215,7 @@ def restore_table(
 
     Without --to, the new table is created in the database that was backed up.
     """
+    from drkit.cli.restore_output import show_table
     from drkit.restore import extract_files
     from drkit.steps.request import RestoreRequest, TableRequest
     from drkit.vault.site import open_site
@@ -233,10 +233,7 @@ def restore_table(
     rows = TableRequest(table=table, new_name=new_name, where=where)
     with reporter() as progress:
         result = extract_files.restore_table(open_site(config_file), request, rows, progress)
-    if as_json:
-        show_json(result)
-    else:
-        print_line(printable(f"restored {result.rows} rows from {result.point} as {result.table} in {result.database}"))
+    show_table(result, as_json=as_json)
 
 
 @handle_errors

@@ -54,7 +54,7 @@ OnlyOption = Annotated[
     typer.Option(
         "--only",
         metavar="SOURCE",
-        help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated.",
+        help="A name as drkit find prints it, a prefix of one, or a namespace; may be repeated.",
     ),
 ]
 PathOption = Annotated[

@@ -20,6 +20,7 @@ from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_report
 from drkit.restore.restore_report import PlanPreview, RestoreReport
 from drkit.steps.request import RestoreMode
+from drkit.steps.restorer import RestoredTable
 from drkit.vault.site import Site
 
 
@@ -37,6 +38,14 @@ def reporting(site: Site, confirmation: str = "") -> Iterator[tuple[Callable[[st
 
         shown.enter_context(progress)
         yield confirm, progress
+
+
+def show_table(table: RestoredTable, *, as_json: bool) -> None:
+    """Print the result of a table's restore."""
+    if as_json:
+        show_json(table)
+    else:
+        print_lines([printable(f"restored {table.rows} rows from {table.point} as {table.table} in {table.database}")])
 
 
 def show_plan(plan: PlanPreview, *, as_json: bool) -> None:

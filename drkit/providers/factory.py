@@ -21,7 +21,7 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
         ConfigurationError: the API token is missing.
         PreflightFailed: a plugin's provider is unavailable.
     """
-    target = config.targets[name]
+    target = config.all_targets[name]
     if plugin := find_plugin(target.provider):
         return plugin.create_provider(config.cluster.name, reporter)
     if target.provider == "hetzner":

@@ -132,7 +132,7 @@ class Attempt:
                 hint += f"\nto go on without {source}, add: --give-up {shlex.quote(source)}"
             raise Interrupted("interrupted; all running steps have stopped", hint) from None
         except DrkitError as error:
-            if "without --resume" not in error.hint:
+            if plan.can_resume_after(error) and "without --resume" not in error.hint:
                 error.hint = "\n".join(filter(None, (error.hint, hint)))
             raise
         except OSError as error:

@@ -98,6 +98,7 @@ def _newest_unreadable(catalog: Catalog, request: RestoreRequest, choice: Select
             names = (archive.name for archive in listing.archives)
             ids |= sealed_point_ids(slug(choice.point.summary.cluster), names) - listed
     ids -= set(choice.point.summary.follows)
+    ids -= {point.id for point in (*catalog.points, *catalog.missing) if point.summary.before_undo}
     times = {point: time for point in ids if (time := point_time(point))}
     return max(
         (point for point, time in times.items() if choice.point.created < time <= (request.at or time)), default=""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -13,9 +14,11 @@ from drkit.common.errors import LossNotAccepted, TargetNotEmpty, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
-from drkit.restore.planner import planned_sources, recovery_plan, with_avoidable_losses
+from drkit.restore.planner import planned_sources, recovery_plan, source_selectors, with_avoidable_losses
 from drkit.restore.request_checks import check_options, get_target
+from drkit.restore.resolve_request import require_items, resolve_request
 from drkit.sources.kinds import find_kind, kind_of
+from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.steps.extraction import ExtractCall, archive_file_name
 from drkit.steps.request import RestoreRequest, TableRequest
 from drkit.steps.restorer import RestoredTable, TableRestorer
@@ -42,9 +45,12 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
         warnings.append(warning)
         reporter.warn(warning)
 
+    backups = _open(site, request, reporter)
+    request = resolve_request(backups, request)
+    require_items(backups, request)
     with ExitStack() as stack:
-        backups = _open_newest_state(site, request, reporter, stack)
-        selection = backups.select(request, request.only)
+        _recover(backups, request, stack)
+        selection = backups.select(request, source_selectors(request))
         require_configured_vaults(selection.chosen, site.vaults)
         copies = backups.copies(selection.chosen)
         plan = with_avoidable_losses(RestorePlan(cluster="", request=request), backups, selection.chosen)
@@ -52,7 +58,9 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
             (*selection.warnings, *plan.warnings, *backups.warnings, *other_vault_warnings(request, selection.chosen))
         ):
             warn(warning)
-        files = extract_sources(directory, copies, backups.vaults, reporter, warn, paths=request.paths)
+        files = extract_sources(
+            directory, copies, backups.vaults, reporter, warn, paths=request.paths, only=request.only
+        )
     return ExtractedFiles(files=tuple(files), warnings=tuple(warnings))
 
 
@@ -60,11 +68,18 @@ def restore_table(site: Site, request: RestoreRequest, table: TableRequest, repo
     """Restore one table beside the live one: in the request's target or, without one, where it was backed up."""
     if request.target:
         get_target(site.config, request.target)
-    for kind in map(find_kind, request.only):
-        if isinstance(kind.restorer, TableRestorer):
-            kind.restorer.check_table_names(table)
+    if table.table:
+        _check_table_names(request, table)
+    backups = _open(site, request, reporter)
+    resolved = [resolve_selector(text, known_sources(backups.catalog.points)) for text in request.only]
+    tables = {table.table, *(selector.item for selector in resolved)} - {""}
+    if len(tables) != 1:
+        raise UsageError("expected one table", "name it with --table, or as --only database/NAME:TABLE")
+    table = replace(table, table=tables.pop())
+    request = resolve_request(backups, request.replace(only=tuple(selector.name for selector in resolved)))
+    _check_table_names(request, table)
     with ExitStack() as stack:
-        backups = _open_newest_state(site, request, reporter, stack)
+        _recover(backups, request, stack)
         selection = backups.select(request, request.only, with_removed=True)
         restorers = ((choice, kind_of(choice.source).restorer) for choice in selection.chosen)
         databases = [(choice, restorer) for choice, restorer in restorers if isinstance(restorer, TableRestorer)]
@@ -86,15 +101,22 @@ def restore_table(site: Site, request: RestoreRequest, table: TableRequest, repo
             )
 
 
-def _open_newest_state(site: Site, request: RestoreRequest, reporter: Reporter, stack: ExitStack) -> Backups:
-    """Return the backups, including what recovery steps add until the stack is closed."""
+def _check_table_names(request: RestoreRequest, table: TableRequest) -> None:
+    for kind in map(find_kind, request.only):
+        if isinstance(kind.restorer, TableRestorer):
+            kind.restorer.check_table_names(table)
+
+
+def _open(site: Site, request: RestoreRequest, reporter: Reporter) -> Backups:
     check_options(request)
     backups = open_backups(site, request, reporter)
-    if request.accept_data_loss:
-        backups = backups.in_configured_vaults()
+    return backups.in_configured_vaults() if request.accept_data_loss else backups
+
+
+def _recover(backups: Backups, request: RestoreRequest, stack: ExitStack) -> None:
+    """Add the points of the recovery steps to the backups, until the stack is closed."""
     stack.callback(remove_unused_recoveries)
-    backups.recover(backups.context(recovery_plan(site.config, request), stack))
-    return backups
+    backups.recover(backups.context(recovery_plan(backups.config, request), stack))
 
 
 def extract_sources(
@@ -105,6 +127,7 @@ def extract_sources(
     warn: Callable[[str], None] | None = None,
     *,
     paths: Sequence[str] = (),
+    only: Sequence[str] = (),
 ) -> list[Path]:
     """Extract the first readable copy of each source, or only ``paths`` inside it, to its own file or directory.
 
@@ -120,9 +143,10 @@ def extract_sources(
     }
 
     def write(name: str) -> None:
+        items = [] if name in only else [text for text in only if text.startswith(f"{name}/")]
         with reporter.task(name) as task:
             extraction = ExtractCall(
-                source=copies[name], vaults=vaults, output=outputs[name], paths=paths, task=task, warn=warn
+                source=copies[name], vaults=vaults, output=outputs[name], paths=paths, items=items, task=task, warn=warn
             )
             kind_of(copies[name]).restorer.extract(extraction)
 

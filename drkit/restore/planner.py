@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
-from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
+from drkit.common.config.sections import LiveTarget
+from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.step_order import order_steps
@@ -78,7 +79,7 @@ def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
 
 
 def _plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
-    selection = backups.select(request, _source_selectors(request))
+    selection = backups.select(request, source_selectors(request))
     mode = choose_mode(backups.config, request, {choice.source.kind for choice in selection.chosen})
     available = {choice.source.name: choice for choice in _available_sources(backups, request, selection, mode)}
     sources = backups.copies(available.values())
@@ -176,7 +177,8 @@ def planned_sources(chosen: Iterable[SelectedSource]) -> tuple[PlannedSource, ..
     )
 
 
-def _source_selectors(request: RestoreRequest) -> list[str]:
+def source_selectors(request: RestoreRequest) -> list[str]:
+    """Return what selects the source for each value of ``--only``."""
     return [find_kind(selector).restorer.source_selector(selector) for selector in request.only]
 
 
@@ -227,9 +229,7 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     """
     if not _involves_cluster(config, request, kinds):
         return RestoreMode.DATABASES
-    subsets = {
-        source for source, given in zip(_source_selectors(request), request.only, strict=True) if source != given
-    }
+    subsets = {source for source, given in zip(source_selectors(request), request.only, strict=True) if source != given}
     possible = [mode for mode, kind in _rebuilding_kinds().items() if kind in kinds and kind not in subsets]
     if request.is_rehearsal and RestoreMode.ETCD in possible:
         _reject_etcd_rehearsal(request)
@@ -237,6 +237,11 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
     if request.only and not possible:
         _check_partial_restore(kinds, request)
         return RestoreMode.PARTIAL
+    if isinstance(request.target_in(config), LiveTarget):
+        raise TargetNotEmpty(
+            f"{request.target} is the live cluster, which a restore does not rebuild",
+            "restore a part of it with drkit undo NAME, or name a target with other servers",
+        )
     mode = request.mode or next(iter(possible), None)
     if mode is None:
         raise NoSuchPoint("a cluster needs a datastore or manifests, and none was backed up", _LIST_HINT)
@@ -254,9 +259,11 @@ def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str])
 
 
 def _involves_cluster(config: Config, request: RestoreRequest, kinds: Iterable[str]) -> bool:
-    target = config.targets[request.target]
+    target = request.target_in(config)
     if target.databases_only:
         return False
+    if isinstance(target, LiveTarget):
+        return True
     if target.servers or target.agents or not target.databases or request.has_cluster_options:
         return True
     if not request.only and (config.cluster.servers or config.cluster.kubeconfig):

@@ -10,6 +10,7 @@ from pydantic import Field
 
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
@@ -23,7 +24,7 @@ from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus
 from drkit.steps.target_lock import lock_target
-from drkit.target.admin_api import find_existing_api_host, open_api_access
+from drkit.target.admin_api import find_existing_api_host, open_api_access, uses_kubeconfig
 from drkit.target.machines import target_ssh_settings
 from drkit.target.rehearsal_namespaces import delete_namespaces, reap_namespaces
 from drkit.vault.site import Site
@@ -99,7 +100,9 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
     if target:
         return StoppedRehearsals(reaped={target: reap_target(config, target, now, reporter)})
     reaped, failed, skipped, exit_code = {}, {}, [], 0
-    for name in config.targets:
+    for name in config.all_targets:
+        if name not in config.targets and not _read_expired(config, name, now):
+            continue
         try:
             reaped[name] = reap_target(config, name, now, reporter)
         except DrkitError as error:
@@ -167,7 +170,11 @@ def _read_expired(config: Config, target: str, now: datetime) -> list[RestoreSum
 
 @contextmanager
 def _connect(config: Config, target: str) -> Iterator[KubeApi]:
-    ssh = target_ssh_settings(config.targets[target].ssh, config.cluster.ssh, creates_servers=False)
+    settings = config.all_targets[target]
+    if uses_kubeconfig(settings) and (api := connect_cluster(config.cluster, BULK_LIMITS)):
+        yield api
+        return
+    ssh = target_ssh_settings(settings.ssh, config.cluster.ssh, creates_servers=False)
     with ExitStack() as stack:
-        access, _ = open_api_access(find_existing_api_host(config, target, ssh, stack), stack)
+        access, _ = open_api_access(find_existing_api_host(settings, target, ssh, stack), stack)
         yield connect(access, BULK_LIMITS)

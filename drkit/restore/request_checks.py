@@ -20,9 +20,7 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
         raise UsageError("--point and --at cannot be combined")
     if request.take and request.point != LATEST:
         raise UsageError("--point and --take cannot be combined", "use --at with the time of the point")
-    if request.paths and not (
-        len(request.only) == 1 and find_kind(request.only[0]).restorer.has_paths(request.only[0])
-    ):
+    if request.paths and not (len(request.only) == 1 and _may_have_paths(request.only[0])):
         raise UsageError("--path needs exactly one volume: --only volumes/NAMESPACE/CLAIM")
     if request.volumes not in {"", FROM_BACKUP, KEEP_EXISTING}:
         raise UsageError(f"--volumes {request.volumes}: expected backup or existing")
@@ -30,6 +28,11 @@ def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:
         raise UsageError("--old-is-dead and --switch-off cannot be combined")
     if request.is_rehearsal and (request.volumes or request.replace_servers):
         raise UsageError("a rehearsal takes nothing over from the live cluster; omit --volumes and --replace")
+
+
+def _may_have_paths(selector: str) -> bool:
+    kind = find_kind(selector)
+    return kind.restorer.has_paths(selector) if kind.name else "/" in selector
 
 
 def check_restore_request(config: Config, request: RestoreRequest, *, resuming: bool = False) -> None:
@@ -53,7 +56,7 @@ def get_target(config: Config, to: str) -> Target:
     Raises:
         ConfigurationError: the target is not configured.
     """
-    target = config.targets.get(to)
+    target = config.all_targets.get(to)
     if target is None:
         from drkit.providers.resource_planner import EXAMPLE_SERVER  # noqa: PLC0415 - slow to import
 

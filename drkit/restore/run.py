@@ -9,11 +9,14 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.restore.assess_plan import assess_plan, probe_target
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
+from drkit.restore.live_changes import list_changes, save_overwritten
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
 from drkit.restore.previous_restores import find_resumable, read_previous
 from drkit.restore.request_checks import check_given_up, check_restore_request
+from drkit.restore.resolve_request import require_items, resolve_request
 from drkit.restore.restore_report import PlanPreview, RestoreReport
+from drkit.sources.selectors import expand_selector
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
@@ -32,7 +35,9 @@ def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Rep
     """
     check_restore_request(site.config, request)
     backups = open_backups(site, request, reporter)
+    request = resolve_request(backups, request)
     plan = build_first_plan(backups, request)
+    require_items(backups, request)
     _approve(backups, plan, confirm)
     with start_attempt(backups, request.target) as attempt:
         if plan.is_provisional:
@@ -56,6 +61,8 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
             # Only the recovery has run so far, so no other failure can have been accepted.
             plan = build_plan(backups, plan.request.replace(accept_failures=False))
             _approve(backups, plan, confirm)
+        if plan.request.is_undo:  # the live data may have changed since the last attempt saved it
+            save_overwritten(site, plan.request, list_changes(backups, plan, interrupted.completed_steps), reporter)
         return attempt.execute(plan)
 
 
@@ -63,7 +70,10 @@ def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> 
     """Return what ``restore`` would do. Of the target, only its databases are contacted."""
     check_restore_request(site.config, request)
     backups = open_backups(site, request, reporter)
-    return _preview(backups, build_first_plan(backups, request))
+    request = resolve_request(backups, request)
+    plan = build_first_plan(backups, request)
+    require_items(backups, request)
+    return _preview(backups, plan)
 
 
 def preview_resume(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
@@ -91,12 +101,22 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
     plan = read_history(summary.path).plan
+    planned = [source.source for source in plan.sources]
+    request = request.replace(
+        give_up=tuple(name for text in request.give_up for name in expand_selector(text, planned))
+    )
     if plan.is_provisional and plan.request.strict:  # it was not --strict that stopped the recovery
         request = request.replace(strict=True)
     return summary, plan.replace(request=plan.request.resumed_with(request))
 
 
 def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
+    require_ready(backups, plan)
+    _confirm_consequences(backups.config, plan, plan.request, confirm)
+
+
+def require_ready(backups: Backups, plan: RestorePlan) -> None:
+    """Raise the first reason to refuse a new plan."""
     check_given_up(plan)
     for refusal in assess_plan(backups, plan, preview=False).refusals:
         if plan.is_provisional and isinstance(refusal, LossNotAccepted):  # a recovery may offer a later state
@@ -104,11 +124,12 @@ def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
             refusal.replace_message("\n".join(error.message for error in (refusal, *others)))
             refusal.hint = "\n".join((*(other.hint for other in others), _RECOVERY_HINT, refusal.hint))
         raise refusal
-    _confirm_consequences(backups.config, plan, plan.request, confirm)
 
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
-    if plan.overwrites and not plan.request.is_rehearsal:
+    if plan.request.is_undo:
+        confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")
+    elif plan.overwrites and not plan.request.is_rehearsal:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
     if plan.steps_of(Fence) and (consequence := check_takeover(given, [health.url for health in config.health])):
         confirm(consequence)

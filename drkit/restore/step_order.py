@@ -22,6 +22,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     fenced = graph.add(fence if request.replace_servers else ())
     machines = graph.add(provision_steps(draft) if draft.mode.is_rebuild else _connect_steps(draft), after=fenced)
     nodes = graph.add(phases[RestorePhase.NODES], after=machines)
+    nodes = graph.add(phases[RestorePhase.SUSPEND], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
     data = graph.add(phases[RestorePhase.DATA], after=objects) + graph.add(phases[RestorePhase.EXTERNAL_DATA])
     data = graph.add(phases[RestorePhase.SERVER_DATA], after=data)

@@ -52,6 +52,7 @@ from drkit.vault.points.missing_archives import (
     missing_points,
     read_all_recorded_archives,
 )
+from drkit.vault.points.point import regular_points
 from drkit.vault.points.signing import Verifier
 from drkit.vault.site import Site
 from drkit.vault.vault import Vault
@@ -106,6 +107,7 @@ def gather_facts(
     catalog = explain_missing_archives(build_catalog(cluster, responses.listings, verifier), config.retention, recorded)
     missing = find_missing_archives(cluster, responses.listings, recorded, config.retention, verifier)
     catalog = replace(catalog, problems=(*responses.unreachable, *_missing_archive_errors(missing), *catalog.problems))
+    catalog = replace(catalog, points=tuple(regular_points(catalog.points)))
     catalog, newest = _read_newest_descriptor(catalog, vaults, verifier)
     status = assess_recoverability(config, catalog, now, newest)
     trials = failed_trials(config.cluster.name).read()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -62,6 +62,12 @@ def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
 def discover_sources(call: DiscoveryCall) -> list[Source]:
     """Return the sources of all kinds; see ``SourceKind.discover``."""
     return [_with_valid_name(source) for kind in KINDS.values() for source in _discover(kind, call)]
+
+
+def discover_named(call: DiscoveryCall, names: Collection[str]) -> list[Source]:
+    """Return those of the named sources that exist now. Only their kinds are asked."""
+    kinds = dict.fromkeys(map(find_kind, names))
+    return [source for kind in kinds for source in _discover(kind, call) if source.name in names]
 
 
 def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:

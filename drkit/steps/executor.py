@@ -19,7 +19,7 @@ from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepMessage, StepResult
+from drkit.steps.step_results import StepResult
 
 MAX_PARALLEL_STEPS = 16
 """More than the number of cores, because most steps wait for another machine."""
@@ -160,7 +160,6 @@ class PlanExecutor:
                     raise
                 message = f"{error.message}; trying again in {seconds:.0f} s"
                 self._context.reporter.warn(f"{step.id}: {message}")
-                self._record(StepMessage(step=step.id, message_type="note", value=message))
                 if poll(self._failed.is_set, seconds=seconds):
                     raise
         return self._run_once(call)

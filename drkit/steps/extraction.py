@@ -27,6 +27,8 @@ class ExtractCall:
     """The requested files inside the source; empty for all of it."""
     task: Task
     warn: Callable[[str], None]
+    items: Sequence[str] = ()
+    """The selectors of the requested objects inside the source; empty for all of it."""
 
     @property
     def vault(self) -> Vault:

@@ -89,6 +89,8 @@ def _is_accepted(call: StepCall, error: DrkitError, *, was_tried: bool) -> bool:
 
 
 def _hint(call: StepCall, error: DrkitError) -> str:
+    if not call.context.plan.can_resume_after(error):
+        return ""
     command = f"drkit restore --to {call.context.plan.target} --resume"
     if not isinstance(error, _SHARED_FAILURES):
         return f"to try once more, and go on without what fails again: {command} --accept-data-loss"

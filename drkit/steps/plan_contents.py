@@ -45,6 +45,8 @@ class PendingData:
     """The workloads that get a dump."""
     clusters: list[Ref] = field(default_factory=list)
     """The CloudNativePG clusters that are recreated."""
+    offline_sources: list[str] = field(default_factory=list)
+    """The sources whose running workloads an undo has to stop."""
     replaced_volumes: list[str] = field(default_factory=list)
     """The PersistentVolumes that are not restored, so that their claims get new ones."""
     reattached_volumes: list[int] = field(default_factory=list)
@@ -62,3 +64,12 @@ class DataLocation:
     """A CloudNativePG cluster."""
     database: str = ""
     """The name by which clients tell this data from the rest of the same server."""
+
+
+@dataclass(frozen=True)
+class PlannedChange:
+    """One line of what an undo shows before it asks."""
+
+    description: str
+    overwrites: str = ""
+    """The selector of the live data that would be lost. Its source is saved first."""

@@ -24,6 +24,8 @@ class RestorePhase(Enum):
 
     NODES = auto()
     """Turn the new machines into a running cluster."""
+    SUSPEND = auto()
+    """In a running cluster, stop the workloads that must not run while their data is replaced."""
     OBJECTS = auto()
     """Apply Kubernetes objects. The workloads that need ``PendingData`` are suspended."""
     DATA = auto()
@@ -81,7 +83,7 @@ class PlanDraft:
 
     @property
     def target(self) -> Target:
-        return self.config.targets[self.request.target]
+        return self.request.target_in(self.config)
 
     def of_kind(self, kind: str) -> list[SourceEntry]:
         """Return the available sources of one kind, sorted by name."""

@@ -11,6 +11,8 @@ from typing import Annotated
 
 from pydantic import ConfigDict, Field
 
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Target
 from drkit.common.errors import UsageError
 from drkit.common.values import Ref, Timestamp, Value
 
@@ -56,7 +58,7 @@ class RestoreRequest(Value):
     at: datetime | None = None
     """Use the newest state of each source at or before this time."""
     only: tuple[str, ...] = ()
-    """Kinds of source, sources, or items inside a source."""
+    """Kinds of source, sources, or items inside a source; see ``drkit.sources.selectors``."""
     take: tuple[tuple[str, str], ...] = ()
     """Pairs of a source and the recovery point to take it from, whatever the other sources come from."""
     paths: tuple[str, ...] = ()
@@ -81,6 +83,12 @@ class RestoreRequest(Value):
     """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
     strict: bool = False
     """Fail if a server refuses any part of a source."""
+    is_undo: bool = False
+    """Replace what the live cluster and its databases have now."""
+    new_name: str = ""
+    """The name under which an undo restores its one source beside the live one."""
+    no_save: bool = False
+    """An undo does not save what it overwrites."""
 
     @property
     def is_rehearsal(self) -> bool:
@@ -102,6 +110,10 @@ class RestoreRequest(Value):
     def powers_off_after_loading(self) -> bool:
         """Whether the old cluster may still run, with all its data, while the backup is loaded."""
         return self.switch_off and not self.replace_servers
+
+    def target_in(self, config: Config) -> Target:
+        """Return the target's settings. An undo writes to what is backed up, whatever ``targets`` has."""
+        return config.live_target if self.is_undo else config.all_targets[self.target]
 
     def renamed(self, name: Ref) -> Ref:
         """Return the name that an object of the backup gets in the target."""

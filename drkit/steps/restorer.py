@@ -10,7 +10,7 @@ from drkit.common.progress import Task
 from drkit.common.values import Value
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft
-from drkit.steps.request import RestoreMode, TableRequest
+from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
 from drkit.steps.step import RestoreContext
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
@@ -54,6 +54,8 @@ class Restorer:
     """The kinds that this one cannot be restored without, even if they were not requested."""
     unpacks: ClassVar[bool] = False
     """``extract`` always writes a directory."""
+    restores_beside: ClassVar[bool] = False
+    """The steps of this kind follow ``RestoreRequest.new_name``."""
 
     def plan(self, draft: PlanDraft) -> None:
         """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
@@ -68,6 +70,9 @@ class Restorer:
     def has_paths(self, selector: str) -> bool:
         """Return whether a value of ``--only`` names one source from which ``--path`` can select files."""
         return False
+
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
+        """Raise ``NoSuchPoint`` unless a backup has the objects or files that the request selects in it."""
 
     def node_of(self, source: SourceEntry) -> str:
         """Return the node that a source is the backup of, if any. A server that is backed up is in production."""

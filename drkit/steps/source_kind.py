@@ -108,6 +108,8 @@ class SourceKind(Generic[D]):
     """Whether ``list_items`` reads the entire archive."""
     needs_cluster: ClassVar[bool] = True
     """Whether the kind can only be restored to a target that is a cluster."""
+    spans_namespaces: ClassVar[bool] = False
+    """Whether its one source has items of all namespaces, which are selected as ``KIND/NAMESPACE/…``."""
 
     # Backup
 
@@ -184,6 +186,10 @@ class SourceKind(Generic[D]):
         from drkit.steps.restorer import Restorer  # noqa: PLC0415 - a backup does not need it
 
         return Restorer()
+
+    def is_namespaced(self, source: str) -> bool:
+        """Return whether the name of a source is ``KIND/NAMESPACE/…``."""
+        return False
 
     def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
         """Return the steps that recover a newer state than the recovery points have."""

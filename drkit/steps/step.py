@@ -9,7 +9,7 @@ import shlex
 import threading
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
@@ -20,10 +20,11 @@ from pydantic import PlainSerializer, PlainValidator, computed_field
 
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Target
+from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.progress import Reporter, Task
 from drkit.common.text_format import shorten
 from drkit.common.values import Value
-from drkit.steps.plan_contents import DataLocation, PendingData, PlannedMachine, PlannedSource
+from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, PlannedMachine, PlannedSource
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.step_results import (
@@ -129,6 +130,10 @@ class Step(Value):
         """Return where workloads find what this step loads."""
         return None
 
+    def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:  # noqa: ARG002 - for subclasses
+        """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
+        return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
+
     @classmethod
     def check(cls, context: RestoreContext) -> None:
         """Check what needs neither the target nor its secrets. ``--plan``, ``status`` and ``check`` ask this too."""
@@ -231,6 +236,10 @@ class RestorePlan(Value):
     def recovery_steps(self) -> list[RecoveryStep]:
         return [step for step in self.steps if isinstance(step, RecoveryStep)]
 
+    def can_resume_after(self, error: DrkitError) -> bool:
+        """Return whether ``--resume`` can help. In a running cluster, these errors need another point or option."""
+        return self.mode is not RestoreMode.PARTIAL or not isinstance(error, NoSuchPoint | TargetNotEmpty | UsageError)
+
     def steps_of(self, step_class: type[S]) -> list[S]:
         return [step for step in self.steps if isinstance(step, step_class)]
 
@@ -274,7 +283,7 @@ class RestoreContext:
 
     @property
     def target(self) -> Target:
-        return self.config.targets[self.plan.target]
+        return self.request.target_in(self.config)
 
     @property
     def given_up(self) -> set[str]:
@@ -291,14 +300,26 @@ class RestoreContext:
     def results_of(self, result_class: type[R]) -> list[R]:
         return [result for result in self.results.values() if isinstance(result, result_class)]
 
+    def data_locations(self) -> dict[str, DataLocation]:
+        """Return where workloads find each source that the plan loads."""
+        return {step.source: place for step in self.plan.steps if (place := step.data_location(self))}
+
     def retry_command(self, source: str) -> str:
         """Return the command that restores one of the plan's sources into the cluster once it runs."""
         point = self.plan.point_of(source)
         time = "" if point == LATEST else f" --point {point}"
         if self.sources[source].vault == RECOVERED:  # no vault lists such a point
             time = f" --at {self.request.at.isoformat()}" if self.request.at else ""
+        if self.request.is_undo:
+            return self._undo_command(source) + time
         renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
         return f"drkit restore --to {self.plan.target}{time} --only {shlex.quote(source)}{renames}"
+
+    def _undo_command(self, source: str) -> str:
+        names = [f"{source}:{path}" for path in self.request.paths] or [source]
+        return shlex.join(
+            ["drkit", "undo", *names, *(("--as", self.request.new_name) if self.request.new_name else ())]
+        )
 
 
 @dataclass(kw_only=True)

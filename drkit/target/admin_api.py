@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from pathlib import Path
+from typing import cast
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import kubeconfig
 from drkit.cluster.kube.client import HttpApi, connect
+from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
-from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
+from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS, RequestLimits
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Server, SshConfig
+from drkit.common.config.sections import LiveTarget, Server, SshConfig, Target
 from drkit.common.errors import ClusterBusy, PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_host_port
 from drkit.providers.provider import SSH_PORT
@@ -63,6 +66,7 @@ class AdminApi:
         self._context, self._machines = context, context.shared(TargetMachines)
         self._lock = threading.Lock()
         self._api: HttpApi | None = None
+        self._reader: HttpApi | None = None
         self._tunnel: tuple[str, int] | None = None
         self._lease: lease.HeldLease | None = None
 
@@ -77,15 +81,15 @@ class AdminApi:
         with self._lock:
             tunnel_is_down = self._tunnel is not None and not is_port_open(*self._tunnel)
             if self._api is None or tunnel_is_down:
-                access, self._tunnel = open_api_access(self._locate(), self._context.stack)
+                client, self._tunnel = self._open()
                 if self._lease is not None:
-                    self._lease.reconnect(connect(access, FAIL_FAST_LIMITS))
+                    self._lease.reconnect(client(FAIL_FAST_LIMITS))
                 elif not self._context.plan.mode.is_rebuild:
                     acquisition = lease.acquire_lease(
-                        connect(access, FAIL_FAST_LIMITS), f"restore {call.context.restore_id}", on_wait=call.note
+                        client(FAIL_FAST_LIMITS), f"restore {call.context.restore_id}", on_wait=call.note
                     )
                     self._lease = self._context.stack.enter_context(acquisition)
-                self._api = connect(access, BULK_LIMITS)
+                self._api = client(BULK_LIMITS)
             if self._lease is not None and self._lease.lost:
                 raise ClusterBusy(
                     "the restore stopped because the cluster's lease was lost: " + self._lease.lost,
@@ -99,14 +103,27 @@ class AdminApi:
         if self._api is None and not has_started:
             return None
         with self._lock:
-            return connect(open_api_access(self._locate(), self._context.stack)[0], FAIL_FAST_LIMITS)
+            return self._open()[0](FAIL_FAST_LIMITS)
+
+    def reader(self) -> HttpApi:
+        """Return a client for looking at a running cluster before the first step. It acquires no lease."""
+        with self._lock:
+            self._reader = self._reader or self._open()[0](BULK_LIMITS)
+            return self._reader
+
+    def _open(self) -> tuple[Callable[[RequestLimits], HttpApi], tuple[str, int] | None]:
+        context = self._context
+        if uses_kubeconfig(context.target):
+            return lambda limits: cast("HttpApi", connect_cluster(context.config.cluster, limits)), None
+        access, tunnel = open_api_access(self._locate(), context.stack)
+        return partial(connect, access), tunnel
 
     def _locate(self) -> ApiHost:
         context, machines = self._context, self._machines
         if not context.plan.mode.is_rebuild:
             for name, server in machines.rebuilt_earlier().items():
                 return ApiHost(machines.connect(name, server), server.address, KUBECONFIG)
-            return find_existing_api_host(context.config, context.plan.target, machines.ssh, context.stack)
+            return find_existing_api_host(context.target, context.plan.target, machines.ssh, context.stack)
         # The SSH host key identifies the machine at an address only without jump host and port forwarding.
         direct = not machines.ssh.jump and machines.ssh.port in {None, SSH_PORT}
         (configured,) = context.results_of(ConfiguredApi)
@@ -114,13 +131,18 @@ class AdminApi:
         return ApiHost(machines.node(machines.first), address, configured.kubeconfig, direct=direct)
 
 
-def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: ExitStack) -> ApiHost:
+def uses_kubeconfig(target: Target) -> bool:
+    """Return whether only ``cluster.kubeconfig`` reaches a target. It is the last resort: it may be read-only."""
+    return isinstance(target, LiveTarget) and target.has_cluster and not target.servers
+
+
+def find_existing_api_host(settings: Target, target: str, ssh: SshConfig, stack: ExitStack) -> ApiHost:
     """Return the first server of an existing target that has a configured address.
 
     Raises:
         PreflightFailed: no server of the target has an address.
     """
-    for server in config.targets[target].servers:
+    for server in settings.servers:
         if isinstance(server, Server) and server.address:
             node = connect_node(server.name, server.address, ssh)
             if isinstance(node, SshNode):

@@ -216,7 +216,7 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
             ((*databases, roles),) = (point.sources for point in step.recover(physical=True))
         assert [entry.name for entry in databases if entry.ok] == [f"database/space/main/{name}" for name in names]
         assert (roles.name, Path(roles.details["physical"]["file"]).exists()) == ("globals/space/main", True)
-    with recovery(history, only=("database/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):
+    with recovery(history, only=("database/space/main/shop",)) as step, pytest.raises(DrkitError, match="was dropped"):
         step.describe()
 
 

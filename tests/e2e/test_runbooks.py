@@ -66,9 +66,7 @@ def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:
 def test_deleted_object_is_restored(runbook_lab: RunbookLab) -> None:
     before = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     runbook_lab.kubectl("-n", "docfast", "delete", "configmap", "settings")
-    differences, written, _, manifest = run_runbook(runbook_lab, "deleted-object")
-    assert "later" in differences
-    assert "recovered" in written
+    _, manifest = run_runbook(runbook_lab, "deleted-object")
     assert "name: settings" in manifest
     after = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
     assert after["data"] == before["data"]
@@ -105,7 +103,14 @@ def test_damaged_database_is_restored_and_the_damaged_copy_is_kept(runbook_lab: 
     run_runbook(runbook_lab, "damaged-database")
     until(runbook_lab.serves_all_documents, 60, 0.5)
     listing = runbook_lab.kubectl(*in_pod, "postgres", "-c", "select datname from pg_database").split()
-    assert {"docfast", "docfast_damaged"} <= set(listing)
+    assert any(name.startswith("drkit_before_") and name.endswith("_docfast") for name in listing)
+
+
+def test_deleted_namespace_gets_its_database_cluster_back(runbook_lab: RunbookLab) -> None:
+    runbook_lab.kubectl("delete", "namespace", "postgres", "--wait=false")
+    result = finish(runbook_lab.shell(f"drkit undo postgres --confirm {runbook_lab.lab['name']}"))
+    assert result.status == 0, result
+    until(runbook_lab.serves_all_documents, 180, 0.5)
 
 
 def test_restore_onto_the_live_cluster_is_refused(runbook_lab: RunbookLab) -> None:

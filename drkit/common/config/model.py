@@ -17,6 +17,7 @@ from drkit.common.config.patch_section import PATCH_TAGS, Patches
 from drkit.common.config.sections import (
     CLUSTER,
     DATABASES,
+    LIVE_TARGET,
     LOCAL_WATCHDOG,
     WAL,
     ClusterConfig,
@@ -25,6 +26,7 @@ from drkit.common.config.sections import (
     DsnDatabase,
     EscrowConfig,
     HealthUrl,
+    LiveTarget,
     Model,
     NotifyConfig,
     PostgresqlConfig,
@@ -83,7 +85,7 @@ class Config(Model):
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
     targets: dict[str, Target] = {}
-    """Restore targets by name, for ``drkit restore --to NAME``."""
+    """Restore targets by name, for ``drkit restore --to NAME``. ``here``, the live cluster, is built in."""
     _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)
 
     @property
@@ -100,6 +102,20 @@ class Config(Model):
     def wal_databases(self) -> list[Database]:
         """The entries of ``databases`` whose WAL is archived: those with ``continuous: true``."""
         return [entry for entry in self.databases if entry.continuous]
+
+    @property
+    def live_target(self) -> LiveTarget:
+        return LiveTarget(
+            servers=[host.model_copy(update={"address": host.address or host.name}) for host in self.cluster.servers],
+            agents=list(self.cluster.agents),
+            databases=[entry for entry in self.databases if isinstance(entry, DsnDatabase)],
+            has_cluster=self.cluster.is_configured,
+        )
+
+    @property
+    def all_targets(self) -> Mapping[str, Target]:
+        """The configured targets, and the built-in one unless one of them has its name."""
+        return {LIVE_TARGET: self.live_target, **self.targets}
 
     def stall_seconds(self, size: int) -> float:
         """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""

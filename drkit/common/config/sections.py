@@ -437,6 +437,23 @@ class Target(Model):
         return self.provider not in {None, "ssh"}
 
 
+LIVE_TARGET = "here"
+
+
+class LiveTarget(Target):
+    """The built-in target ``here``: the cluster and the databases that are backed up."""
+
+    has_cluster: bool
+
+    @property
+    def databases_only(self) -> bool:
+        return not self.has_cluster
+
+    @property
+    def supports_rehearsals(self) -> bool:
+        return self.has_cluster
+
+
 class PostgresqlConfig(Model):
     """Additional places to find PostgreSQL's programs."""
 

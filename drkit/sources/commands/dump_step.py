@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
 from drkit.common.config.command_section import CommandSourceConfig
-from drkit.common.errors import PrerequisiteRefused, SourceFailed
+from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
@@ -16,13 +17,14 @@ from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
-from drkit.sources.objects.restore.suspend_workloads import resume_patch
+from drkit.sources.objects.restore.suspend_workloads import awaited_sources, resume_patch
 from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
-from drkit.steps.plan_contents import DataLocation
+from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import LiveObjects
 from drkit.vault.points.archive_reader import stream_archive
 
 _WORKLOADS = ("deployments", "statefulsets", "daemonsets")
@@ -60,6 +62,25 @@ class LoadDump(Step):
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
         )
+
+    def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        live, (namespace, name) = context.shared(LiveObjects), self.workload
+        paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
+        workloads = [workload for path in paths if (workload := live.get(namespace, path))]
+        if not workloads and namespace not in context.plan.namespaces:
+            raise PreflightFailed(f"the workload {self.workload} was deleted too", f"drkit undo namespace/{namespace}")
+        claims = (live.get(namespace, claim_path(claim)) for claim in self.data_location(context).claims)
+        has_volume = any(fields.text(claim, "spec", "volumeName") for claim in claims)
+        if has_volume and not workloads and not context.request.no_save:
+            raise PreflightFailed(
+                f"the volume of {self.workload} still has its data, which cannot be saved without the workload",
+                f"restore only the objects, which keeps that data: drkit undo manifests/{namespace}",
+            )
+        # A workload that still awaits this dump is new, or an interrupted undo has saved its data.
+        if any(self.source not in awaited_sources(workload) for workload in workloads):
+            yield PlannedChange(f"replace the data of {self.workload} with {self.source}", overwrites=self.source)
+        else:
+            yield PlannedChange(f"load {self.source} into {self.workload}")
 
     def run(self, call: StepCall) -> LoadedDump | GivenUp:
         retry = call.context.retry_command(self.source)

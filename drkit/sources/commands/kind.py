@@ -70,6 +70,9 @@ class Commands(SourceKind[CommandDetails]):
         yield from diff_mappings(new.name, "table", self.details.of(old).counts, self.details.of(new).counts)
         yield from diff_value(new.name, "bytes", old.size, new.size)
 
+    def is_namespaced(self, source: str) -> bool:
+        return "/" in source
+
     @property
     def restorer(self) -> Restorer:
         from drkit.sources.commands.dump_plan import DumpRestorer

@@ -33,6 +33,7 @@ class Manifests(SourceKind[ExportDetails]):
     name = "manifests"
     details = ExportDetails
     reads_to_list = True
+    spans_namespaces = True
     traits = SourceTraits(usable_if_partial=True)
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:

@@ -29,7 +29,7 @@ def select_earlier(
     """Yield the older exports that may have what a partial one is missing. ``points`` are newest first."""
     errors = {choice.source.error}
     for point in points[[point.id for point in points].index(choice.point.id) + 1 :]:
-        for source in point.stored_sources:
+        for source in point.restorable_sources:
             if source.name == choice.source.name and source.vault in vaults and source.error not in errors - {""}:
                 yield SelectedSource(source, point)
                 if source.ok:

@@ -92,10 +92,11 @@ def format_object(entry: SourceEntry, vault: Vault, name: str) -> str:
         NoSuchPoint: the export does not have it.
     """
     selector = parse_selector(name)
+    with closing(_read_objects(vault, entry)) as objects:
+        selected = list(restorable_objects(select_objects(objects, [selector])))
     if not selector.name:
         raise UsageError(f"{name}: expected manifests/NAMESPACE/KIND/NAME", f"list the objects: drkit find {name}/")
-    with closing(_read_objects(vault, entry)) as objects:
-        ((kind, obj),) = restorable_objects(select_objects(objects, [selector]))
+    ((kind, obj),) = selected
     return dump_yaml(_mask_secret(obj) if kind.kind == "Secret" else obj)
 
 

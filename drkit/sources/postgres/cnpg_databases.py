@@ -43,7 +43,7 @@ _CONFLICT = "due to conflict with recovery"
 # An interrupted DROP DATABASE leaves a connection limit of -2, which blocks all connections.
 LIST_DATABASES = r"""select datname, datallowconn from pg_catalog.pg_database
  where datconnlimit <> -2 and datname not in ('template0', 'template1')
-   and datname !~ '^drkit_(unverified|drill)' order by 1"""
+   and datname !~ '^drkit_(unverified|drill|before_)' order by 1"""
 
 
 class InstanceLost(SourceInterrupted):

@@ -153,6 +153,9 @@ class Databases(SourceKind[DumpDetails]):
 
         return DatabaseRestorer()
 
+    def is_namespaced(self, source: str) -> bool:
+        return source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+
     def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
         from drkit.steps.request import LATEST
 

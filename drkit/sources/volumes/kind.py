@@ -103,6 +103,9 @@ class Volumes(SourceKind[VolumeDetails]):
         yield from diff_value(new.name, "files", before.files, after.files)
         yield from diff_value(new.name, "digest", before.digest, after.digest)
 
+    def is_namespaced(self, source: str) -> bool:
+        return "/" in source
+
     @property
     def restorer(self) -> Restorer:
         from drkit.sources.volumes.volume_plan import VolumeRestorer

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import UsageError
@@ -19,10 +19,11 @@ from drkit.sources.volumes.volume_files import ArchiveSubset, list_volume_files
 from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes, VerifyVolume
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import FROM_BACKUP
+from drkit.steps.request import FROM_BACKUP, RestoreRequest
 from drkit.steps.restorer import Restorer
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 _UNPACK_VOLUME_SCRIPT = """set -e; umask 077; cd "$1"; shift
 tar --extract --file=- --no-same-owner --no-same-permissions
@@ -53,6 +54,9 @@ class VolumeRestorer(Restorer):
 
     def has_paths(self, selector: str) -> bool:
         return re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", selector) is not None
+
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
+        list_volume_files(vaults[source.vault], source, request.paths)
 
     def extract(self, extraction: ExtractCall) -> None:
         """Unpack only files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
@@ -99,6 +103,8 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolum
     phase = RestorePhase.OLD_STORAGE_DATA if survivor else RestorePhase.DATA
     if not draft.mode.is_rebuild or (survivor and request.volumes == FROM_BACKUP):
         draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
+        if request.is_undo and not request.paths:
+            draft.pending.offline_sources.append(source.name)
         if request.volumes == FROM_BACKUP:
             draft.overwrites.append(source.name)
     else:

@@ -20,19 +20,20 @@ from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import Server
-from drkit.common.errors import PrerequisiteRefused, RestoreFailed, SourceFailed, VerificationFailed
+from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.volumes import volume_archive, volume_claims
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.volume_merge import format_names, merge_files
-from drkit.steps.plan_contents import DataLocation
+from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import Infrastructure
+from drkit.target.live_objects import LiveObjects
 from drkit.target.machines import TargetMachines
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 
@@ -159,9 +160,22 @@ class MergeFiles(_ClaimStep):
     def describe(self) -> str:
         return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
 
+    def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        (namespace, name), files = self.claim, ", ".join(self.paths) or "all files"
+        claim = context.shared(LiveObjects).get(namespace, claim_path(self.claim))
+        is_deleted = claim is None or fields.at(claim, "metadata", "deletionTimestamp")
+        if is_deleted and namespace not in context.plan.namespaces:
+            command = f"drkit undo manifests/{namespace}/PersistentVolumeClaim/{name} {self.source}"
+            raise PreflightFailed(f"the claim {self.claim} was deleted too", f"restore it with its files: {command}")
+        if fields.text(claim, "spec", "volumeName"):
+            yield PlannedChange(f"overwrite {files} in volume {self.claim}; added files stay", overwrites=self.source)
+        else:
+            yield PlannedChange(f"restore {files} into volume {self.claim}")
+
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
-        prefer = FROM_BACKUP if request.is_rehearsal else request.volumes  # a rehearsal's namespace is its own
+        # A rehearsal's namespace is its own, and an undo has saved the volume.
+        prefer = FROM_BACKUP if request.is_rehearsal or request.is_undo else request.volumes
         with self.open_claim(call) as directory:
             count, others = merge_files(directory, call.vault, call.source, self.paths or (".",), prefer=prefer)
         call.note(f"{self.source}: files restored: {count}")

@@ -24,7 +24,7 @@ from drkit.vault.points.descriptor import (
     decode_summary,
     decode_verification,
 )
-from drkit.vault.points.point import Point, fallback_message
+from drkit.vault.points.point import Point, fallback_message, regular_points
 from drkit.vault.points.signing import Verifier
 from drkit.vault.vault import Archive, Vault, VaultListing
 
@@ -56,7 +56,7 @@ class Catalog:
         if point == "latest":
             if not self.points:
                 raise NoSuchPoint("there is no recovery point yet", "create one: drkit backup")
-            return self.points[0]
+            return (regular_points(self.points) or self.points)[0]
         matches = [candidate for candidate in self.points if candidate.id.startswith(point)]
         matches = matches or [candidate for candidate in self.points if f"-{point}" in candidate.id]
         if len(matches) != 1:
@@ -68,7 +68,7 @@ class Catalog:
     def newest_cluster_point(self) -> Point | None:
         """The newest backup of the cluster, or else the newest point. Namespaced pods cannot list volumes."""
         of_cluster = (point for point in self.points if point.has_group(CLUSTER))
-        return next(chain(of_cluster, self.points), None)
+        return next(chain(of_cluster, regular_points(self.points)), None)
 
     def from_vault(self, vault: str) -> Catalog:
         """Return a catalog in which sources that are backed up to this vault can be read only from there."""

@@ -163,6 +163,8 @@ class PointContents(Value):
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
+    before_undo: bool = False
+    """The point has what an undo was about to overwrite. It is no backup, and is restored only by its id."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
@@ -198,6 +200,7 @@ class Descriptor(PointContents):
             sha256=sha256,
             shrinkage=self.shrinkage,
             follows=self.follows,
+            before_undo=self.before_undo,
         )
 
 
@@ -212,6 +215,7 @@ class Summary(Value):
     sha256: str
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
+    before_undo: bool = False
     delegated: bool = False
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster."""
 

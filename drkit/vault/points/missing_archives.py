@@ -23,7 +23,7 @@ from drkit.common.values import Value
 from drkit.vault.local_state import record_path
 from drkit.vault.points import accepted_losses, archive_names, retention
 from drkit.vault.points.catalog import Catalog, build_catalog
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 from drkit.vault.points.selection import SelectedSource, is_selected
 from drkit.vault.points.signing import Verifier
 from drkit.vault.vault import Archive, Vault, VaultListing
@@ -314,7 +314,7 @@ def missing_point_warnings(
     """Yield a warning for each missing point that a restore of the state at ``at`` could have used."""
     used = {choice.source.name: choice.point.created for choice in chosen}
     oldest = min(used.values())
-    for point in missing:
+    for point in regular_points(missing):
         requested = (source for source in point.complete_sources if is_selected(source, only))
         is_newer = any(used.get(source.name, oldest) < point.created for source in requested)
         if is_newer and (at is None or point.created <= at):

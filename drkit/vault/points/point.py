@@ -113,12 +113,17 @@ class Point:
 
     @property
     def restorable_sources(self) -> tuple[SourceEntry, ...]:
-        """The complete sources, and the partial ones that a restore completes from older ones."""
+        """The complete sources, and the partial ones that a restore completes from older ones.
+
+        drkit may choose these by itself, which it never does with what an undo has saved.
+        """
+        if self.summary.before_undo:
+            return ()
         return tuple(source for source in self.stored_sources if source.ok or source.traits.usable_if_partial)
 
     def has_group(self, group: str) -> bool:
         """Return whether the backup covered the group ``cluster`` or ``databases``, successfully or not."""
-        return any(source.traits.group == group for source in self.summary.sources)
+        return not self.summary.before_undo and any(source.traits.group == group for source in self.summary.sources)
 
     def copies_in(self, vault: str) -> tuple[SourceEntry, ...]:
         """Return the entries of the archives that exist in one vault."""
@@ -214,6 +219,11 @@ class Point:
             source.stored and self._is_available(source),
             source.vault not in self.unreachable_vaults,
         )
+
+
+def regular_points(points: Iterable[Point]) -> list[Point]:
+    """Return the points of backups, without those that an undo has saved."""
+    return [point for point in points if not point.summary.before_undo]
 
 
 class SourceCopies(Mapping[str, SourceEntry]):

@@ -8,9 +8,10 @@ from datetime import datetime, timedelta
 from itertools import groupby
 
 from drkit.common.config.sections import SOURCE_GROUPS, RetentionPolicy
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
+_KEEP_BEFORE_UNDO = timedelta(days=14)
 _MAX_PARTIAL_COPIES = 5
 """An error whose text changes with every backup must not keep every point."""
 _PERIODS = (
@@ -37,10 +38,12 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
     - the partial copies from which a restore completes the newest one;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
-      ``drkit accept-loss``.
+      ``drkit accept-loss``;
+    - what an undo has saved, for 14 days. Such a point counts for no other rule.
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
+    saved, points = _recently_saved(points, vault), regular_points(points)
     reasons: dict[str, str] = {}
     for source_group in SOURCE_GROUPS:
         in_group = (point for point in points if _has_group(point, vault, source_group))
@@ -64,7 +67,13 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
         if new:
             covered_or_expired |= new
             reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    return {**_needed_partial_copies(points, vault), **reasons, **protected_points(points, vault)}
+    return {**saved, **_needed_partial_copies(points, vault), **reasons, **protected_points(points, vault)}
+
+
+def _recently_saved(points: Sequence[Point], vault: str) -> dict[str, str]:
+    own = [point for point in points if point.copies_in(vault)]
+    recent = (point for point in own if own[0].created - point.created <= _KEEP_BEFORE_UNDO)
+    return {point.id: "saved by an undo" for point in recent if point.summary.before_undo}
 
 
 def _needed_partial_copies(points: Sequence[Point], vault: str) -> dict[str, str]:

@@ -10,7 +10,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points
 from drkit.vault.vault import unconfigured_vault_error
 
 
@@ -33,20 +33,10 @@ class RecoverySet:
 
 
 def matches_selector(source: SourceEntry, selector: str) -> bool:
-    """Return whether a source matches an ``--only`` value, ``KIND`` or ``KIND/NAME``.
-
-    Leading name segments are optional: ``database/docfast`` matches ``database/postgres/main-db/docfast``.
-    """
-    if selector == source.name:
+    """Return whether a source matches a resolved selector: a kind, a full name, or a prefix that ends with a slash."""
+    if selector in {source.name, source.kind} or (selector.endswith("/") and source.name.startswith(selector)):
         return True
-    kind, slash, name = selector.partition("/")
-    if not slash:
-        names_databases = DATABASES in {kind, f"{kind}s"}  # the group, in singular or plural
-        return source.kind == kind or (names_databases and source.traits.group == DATABASES)
-    if kind not in {source.kind, f"{source.kind}s"}:
-        return False
-    path = source.name.partition("/")[2]
-    return path == name or path.endswith(f"/{name}")
+    return DATABASES in {selector, f"{selector}s"} and source.traits.group == DATABASES
 
 
 def is_selected(source: SourceEntry, only: Sequence[str]) -> bool:
@@ -76,7 +66,7 @@ def select_newest(
     Raises:
         NoSuchPoint: there is no matching backup by that time.
     """
-    eligible = [point for point in points if at is None or point.created <= at]
+    eligible = [point for point in regular_points(points) if at is None or point.created <= at]
     newest: dict[str, SelectedSource] = {}
     for point in eligible:
         for source in point.restorable_sources:
@@ -125,8 +115,7 @@ def _captured_at(source: SourceEntry, point: Point) -> datetime:
 def _is_dropped(
     choice: SelectedSource, points: Sequence[Point], only: Sequence[str], expected: ExpectedSources
 ) -> bool:
-    named = any("/" in selector and matches_selector(choice.source, selector) for selector in only)
-    return not named and is_removed(choice.source, points, expected)
+    return choice.source.name not in only and is_removed(choice.source, points, expected)
 
 
 def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
@@ -294,7 +283,7 @@ def is_removed(source: SourceEntry, points: Sequence[Point], expected: ExpectedS
         has_failed = not other.ok and other.kind in {source.kind, *source.traits.listed_through}
         return other.name == source.name or (has_failed and belongs_to(source.name, other.name))
 
-    for point in points:
+    for point in regular_points(points):
         if point.recovered and not server:
             continue  # it covers one configured server and says nothing about others
         if any(map(shows_discovery, point.summary.sources)):

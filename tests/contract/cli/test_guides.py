@@ -86,3 +86,9 @@ def test_dns_script_replaces_all_values_of_a_record(tmp_path: Path) -> None:
         "update add a.test 60 A 192.0.2.2",
         "send",
     ]
+
+
+def test_undo_shows_its_changes(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.run("backup")
+    assert "replace database shop" in site.run_runbook(guide("undo"))[0].out

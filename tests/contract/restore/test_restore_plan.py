@@ -212,9 +212,10 @@ def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_
 def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "roles", "create"]
-    plan = cli.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
+    cli.run("--to", "new-cluster", "--only", "manifests/nope/Deployment/typo", "--plan", expect=15)
+    plan = cli.plan("--to", "new-cluster", "--only", "manifests/postgres/Cluster/main-db")
     assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners", "field-managers"]
-    assert plan["steps"][1]["title"] == "apply docfast/Deployment/web"
+    assert plan["steps"][1]["title"] == "apply postgres/Cluster/main-db"
 
 
 def test_target_without_servers_gets_a_database_plan(cli: RestoreCli) -> None:

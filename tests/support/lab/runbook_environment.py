@@ -107,6 +107,7 @@ class RunbookLab:
         replacements = {
             TIME_PLACEHOLDER: self.last_good_time,
             "drkit teardown": f"drkit teardown --confirm {self.lab['name']}",  # there is no terminal for the prompt
+            "drkit undo": f"drkit undo --confirm {self.lab['name']}",
             "drkit restore ": "drkit restore --no-adopt ",  # all runbooks start from the same backups
             "~/.config": "$XDG_CONFIG_HOME",
         }

@@ -87,10 +87,9 @@ def test_every_placeholder_is_used_by_some_page() -> None:
 
 def test_ambiguous_example_names_are_filled_by_context(config: Config) -> None:
     text = fill_page(PAGES["damaged-database"], collect_user_names(config, [NEWEST])).text
-    assert "kubectl -n web scale deployment store --replicas=0" in text
-    assert "kubectl -n data get pods -l cnpg.io/cluster=shop-db," in text
-    assert "-c postgres -- psql -c 'alter database orders rename to orders_damaged'" in text
-    assert "drkit restore --to alive --only database/data/shop-db/orders --at <time>" in text
+    assert "kubectl -n web rollout status deployment store " in text
+    assert "drkit undo database/data/shop-db/orders --at <time>" in text
+    assert "drkit undo web/configmap/" in fill_page(PAGES["deleted-object"], collect_user_names(config, [NEWEST])).text
     page_text = fill_page(PAGES["restore-to-namespace"], collect_user_names(config, [NEWEST])).text
     assert "--only manifests/web/Secret --namespace web=web-before" in page_text
     hosts = fill_page(PAGES["private-cluster"], collect_user_names(config, [NEWEST])).text

@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from drkit.backup.inspect_points import describe_state
 from drkit.common.config.model import Config
-from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
+from drkit.common.config.sections import CnpgDatabase, RetentionPolicy, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.sources.kinds import expected_sources_if_any
 from drkit.vault.points.point import Point
+from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import (
     ExpectedSources,
     align_with_source,
-    matches_selector,
     select_newest,
     select_point,
 )
-from tests.support.builders import NOON, failed, point, source
+from tests.support.builders import NOON, descriptor, failed, point, source
 
 HOUR = timedelta(hours=1)
 A, B = "database/a", "database/b"
@@ -223,29 +223,14 @@ def test_only_option_selects_exactly_the_named_sources() -> None:
     assert [choice.source.name for choice in chosen] == [A, "manifests"]
 
 
-@pytest.mark.parametrize(
-    ("name", "pattern", "expected"),
-    [
-        ("database/postgres/main-db/docfast", "database/postgres/main-db/docfast", True),
-        ("database/postgres/main-db/docfast", "database/main-db/docfast", True),
-        ("database/postgres/main-db/docfast", "database/docfast", True),
-        ("database/postgres/main-db/docfast", "databases/docfast", True),
-        ("database/postgres/main-db/docfast", "database", True),
-        ("database/postgres/main-db/docfast", "databases", True),
-        ("database/postgres/main-db/docfast_staging", "database/docfast", False),
-        ("database/postgres/main-db/docfast", "database/fast", False),
-        ("database/postgres/main-db/docfast", "database/main-db", False),
-        ("database/postgres/main-db/docfast", "docfast", False),
-        ("database/billing", "manifests", False),
-        ("globals/billing", "globals", True),
-        ("globals/billing", "databases", True),
-        ("globals/billing", "globals/billing", True),
-        ("globals/billing", "databases/billing", False),
-        ("globals/billing", "database/billing", False),
-        ("manifests", "manifests", True),
-        ("manifests", "databases", False),
-        ("database/a b/{x}", "database/{x}", True),
-    ],
-)
-def test_only_option_matches_kind_name_or_trailing_components(name: str, pattern: str, *, expected: bool) -> None:
-    assert matches_selector(source(name), pattern) is expected
+def test_point_of_an_undo_is_no_backup_and_expires() -> None:
+    def sealed(days: float, *names: str, before_undo: bool) -> Point:
+        contents = descriptor(NOON - timedelta(days=days), [source(f"database/{name}") for name in names])
+        return Point(contents.replace(before_undo=before_undo).summarize(), {})
+
+    backup = sealed(0.1, "a", "b", before_undo=False)
+    points = [sealed(0, "a", before_undo=True), backup, *(sealed(days, "c", before_undo=True) for days in (13, 15))]
+    selection = select_newest(points, expected=ExpectedSources())
+    assert ([choice.point for choice in selection.chosen], selection.warnings) == ([backup, backup], ())
+    kept = points_to_keep(points, RetentionPolicy(daily=1), backup.sources[0].vault)
+    assert [kept.get(point.id) for point in points] == ["saved by an undo", "daily 1", "saved by an undo", None]

@@ -427,7 +427,7 @@ def no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("no_retry_delay")
 @pytest.mark.parametrize("error", [VaultConnectionLost("cut"), NodeUnreachable("gone")])
-def test_transient_errors_are_retried(error: DrkitError) -> None:
+def test_transient_errors_are_retried(error: DrkitError, capsys: pytest.CaptureFixture[str]) -> None:
     resumed_flags: list[bool] = []
 
     def do(call: StepCall) -> None:
@@ -439,7 +439,8 @@ def test_transient_errors_are_retried(error: DrkitError) -> None:
     assert resumed_flags == [False, True, True]
     (step,) = to_document(report)["steps"]
     assert step["status"] == "done"
-    assert any(error.message in note for note in to_document(report)["notes"])
+    assert f"{error.message}; trying again" in capsys.readouterr().err
+    assert report.notes == ()
 
 
 @pytest.mark.usefixtures("no_retry_delay")

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
+from http import HTTPStatus
 from operator import not_
 from typing import Final
 
@@ -118,6 +119,11 @@ class RefusedWorkload:
     command: str
 
 
+def find_data_users(api: KubeApi, locations: Mapping[str, DataLocation]) -> list[ObjectIdentity]:
+    """Return the workloads that ``withhold_workloads`` would suspend for all these sources."""
+    return sorted(workloads_without_data(_list_for_cleanup(api), locations, locations.keys()))
+
+
 def withhold_workloads(
     api: KubeApi, locations: Mapping[str, DataLocation], given_up: Collection[str]
 ) -> dict[ObjectIdentity, str]:
@@ -127,24 +133,34 @@ def withhold_workloads(
     for kind in stale_objects.WORKLOADS:
         for workload in objects[kind]:
             if sources := awaited.get(object_identity(workload)):
-                patch = withhold_patch(workload, sources)
+                patch = withhold_patch(workload, sources | awaited_sources(workload))
                 try:
-                    patch_if_exists(api, kind.object_path(*fields.namespaced_name(workload)), patch)
+                    patch_keeping_managers(api, kind.object_path(*fields.namespaced_name(workload)), workload, patch)
                 except KubeRefused as error:
-                    if error.status not in api_errors.DENIALS:
+                    if error.status not in {*api_errors.DENIALS, HTTPStatus.NOT_FOUND}:
                         raise
     return {workload: f"it waits for {', '.join(sorted(sources))}" for workload, sources in awaited.items()}
 
 
-def release_workloads(api: KubeApi, restored: set[str]) -> tuple[list[str], list[RefusedWorkload]]:
-    """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones."""
+def release_workloads(
+    api: KubeApi, restored: set[str], namespaces: Collection[str] = ()
+) -> tuple[list[str], list[RefusedWorkload]]:
+    """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones.
+
+    Args:
+        namespaces: the only ones to look at; empty for all.
+    """
     resumed, refused = [], []
     for kind in stale_objects.WORKLOADS:
         for workload in _list_objects(api, kind):
             awaited, is_owned = awaited_sources(workload), is_deployment_replica_set(workload)
             patch = withhold_patch(workload, awaited - restored) if awaited - restored else resume_patch(workload)
             patch = unannotate_patch(workload) if is_owned else patch
-            if not patch or awaited.isdisjoint(restored):
+            if (
+                not patch
+                or awaited.isdisjoint(restored)
+                or (namespaces and fields.namespace(workload) not in namespaces)
+            ):
                 continue
             try:
                 patch_keeping_managers(api, kind.object_path(*fields.namespaced_name(workload)), workload, patch)

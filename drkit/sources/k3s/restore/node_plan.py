@@ -12,13 +12,13 @@ from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.sources.k3s.details import DatastoreDetails, ServerFilesDetails
 from drkit.sources.k3s.referenced_files import missing_file_warning
+from drkit.sources.k3s.restore.live_workloads import ReleaseWorkloads, SuspendDataUsers
 from drkit.sources.k3s.restore.node_setups import DATASTORE, WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import (
     InstallK3s,
     JoinCluster,
     LabelNodes,
     MarkMachine,
-    ReleaseWorkloads,
     RemoveStaleObjects,
     RestoreDatastore,
     ResumeWorkloads,
@@ -84,9 +84,13 @@ class NodeRestorer(Restorer):
 
     def complete_partial(self, draft: PlanDraft) -> None:
         request = draft.request
-        in_cluster = (steps for phase, steps in draft.steps.items() if phase is not RestorePhase.EXTERNAL_DATA)
-        loads_data = any(step.loads_source for steps in in_cluster for step in steps)
-        if loads_data and not (request.paths or request.namespaces or request.is_rehearsal):
+        phases = {phase for phase, steps in draft.steps.items() if any(step.loads_source for step in steps)}
+        is_copy = request.namespaces or request.is_rehearsal or request.new_name
+        if request.is_undo and (draft.pending.offline_sources or draft.pending.clusters):
+            draft.add(RestorePhase.SUSPEND, SuspendDataUsers())
+        if phases and draft.namespaces:
+            draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=tuple(draft.namespaces) if is_copy else ()))
+        elif phases - {RestorePhase.EXTERNAL_DATA} and not (request.paths or is_copy):
             draft.add(RestorePhase.RESUME, ReleaseWorkloads())
 
     def node_of(self, source: SourceEntry) -> str:

@@ -273,8 +273,7 @@ class ResumeWorkloads(Step):
     def run(self, call: StepCall) -> ResumedWorkloads:
         api, context, withheld = admin_api(call), call.context, {}
         if context.given_up:
-            locations = {step.source: place for step in context.plan.steps if (place := step.data_location(context))}
-            withheld = cluster_api.withhold_workloads(api, locations, context.given_up)
+            withheld = cluster_api.withhold_workloads(api, context.data_locations(), context.given_up)
         if withheld:
             call.note("restoring a source into the cluster resumes its workloads; kubectl patch starts one without it")
         resumed, refused = cluster_api.resume_workloads(api, withheld)
@@ -284,21 +283,4 @@ class ResumeWorkloads(Step):
             # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
             if files.machine.role == "server" and not self.rehearsal_expires:
                 install_k3s.remove_skip_files(files.node(call), files.setup(call).settings, SKIP_FILE_CONTENT)
-        return ResumedWorkloads(resumed=resumed)
-
-
-class ReleaseWorkloads(Step):
-    """Completes a rebuild that went on without the sources which this restore has loaded."""
-
-    action = "release-workloads"
-    title = "resume any workloads that have waited for this data since a cluster restore"
-    category = StepCategory.OBJECTS
-
-    def run(self, call: StepCall) -> ResumedWorkloads:
-        loaded = {step.source for step in call.context.plan.steps if step.loads_source}
-        resumed, refused = cluster_api.release_workloads(admin_api(call), loaded - call.context.given_up)
-        if resumed:
-            call.note(f"resumed: {', '.join(resumed)}")
-        for workload in refused:
-            call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
         return ResumedWorkloads(resumed=resumed)

@@ -51,6 +51,7 @@ def apply(
     progress: Progress = lambda _done, _total: None,
     in_use: bool = False,
     defer_limits: bool = False,
+    exact: bool = False,
 ) -> ApplySummary:
     """Apply all objects. Safe to repeat.
 
@@ -61,13 +62,14 @@ def apply(
         progress: called with the finished and total number of objects.
         in_use: the cluster is in use, so its schemas and Pod Security levels are never lifted.
         defer_limits: leave quotas, limits and policies to a later call, because more objects and pods will follow.
+        exact: also remove the fields that were added since the backup.
 
     Raises:
         ObjectsRefused: some objects were rejected, and all others were applied.
         KubeUnreachable: the API server stayed unreachable.
         KubeRefused: the live objects cannot be read.
     """
-    run = _ApplyRun(api, objects, transform, stall_seconds, progress)
+    run = _ApplyRun(api, objects, transform, stall_seconds, progress, exact=exact)
     for phase in ApplyPhase:
         if phase is ApplyPhase.LIMITS:
             run.attach_owners()
@@ -111,12 +113,19 @@ class ApplySummary:
 
 class _ApplyRun:
     def __init__(
-        self, api: KubeApi, objects: SpooledObjects, transform: Transform, stall_seconds: float, progress: Progress
+        self,
+        api: KubeApi,
+        objects: SpooledObjects,
+        transform: Transform,
+        stall_seconds: float,
+        progress: Progress,
+        *,
+        exact: bool,
     ) -> None:
         self._api, self._objects, self._transform = api, objects, transform
         self._stall_seconds, self._progress = stall_seconds, progress
         self._live = LiveObjectIndex(api)
-        self._applier = ObjectApplier(api, self._live, readiness.read_k3s_components(api))
+        self._applier = ObjectApplier(api, self._live, readiness.read_k3s_components(api), exact=exact)
         self._results: dict[ObjectEntry, ApplyResult | None] = {}
         """``None`` for objects that the transform excluded."""
         self._failed: dict[ObjectEntry, str] = {}

@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from http import HTTPStatus
 from typing import Final
@@ -23,6 +23,7 @@ from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
 from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, managed_reason
+from drkit.sources.objects.restore.suspend_workloads import replacing_patch
 
 _DELETE_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.2
@@ -39,6 +40,7 @@ _POD_CONTROLLERS: Final = {
     "/apis/apps/v1": ("replicasets", "statefulsets", "daemonsets"),
     "/apis/batch/v1": ("jobs", "cronjobs"),
 }
+_COMPLETED_BY_CONTROLLERS: Final = frozenset({"Pod", "PersistentVolume", "PersistentVolumeClaim"})
 _PERMISSIVE_SCHEMA: Final = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
 
 
@@ -124,6 +126,9 @@ class ObjectApplier:
     api: KubeApi
     live_index: LiveObjectIndex
     k3s_components: K3sComponents
+    _: KW_ONLY
+    exact: bool = False
+    """Also remove the fields that were added since the backup."""
 
     def reconcile(self, entry: ObjectEntry, desired: Object) -> ApplyResult:
         """Bring an object to the desired state, unless the cluster manages it.
@@ -157,6 +162,7 @@ class ObjectApplier:
             desired = keep_live_fields(self.api, entry, _with_revoked_subjects(entry, desired, live), live)
             if desired == desired_state(entry.kind, live):
                 return ApplyResult(ApplyAction.UNCHANGED)
+            self._remove_added_fields(entry, desired, live)
         try:
             return self._apply(entry, path, desired, live)
         except KubeRefused as error:
@@ -171,6 +177,11 @@ class ObjectApplier:
             if live is None:
                 raise
             return self._replace(entry, path, desired, live, error)
+
+    def _remove_added_fields(self, entry: ObjectEntry, desired: Object, live: Object) -> None:
+        if self.exact:
+            with suppress(KubeRefused):  # applying the object has the workarounds, and reports the rest
+                self.api.patch(entry.path, _reverting_patch(entry.kind, desired, live))
 
     def _restore_finished_job(self, entry: ObjectEntry, desired: Object, live: Object | None) -> ApplyResult:
         """Keep the Job suspended until it has its final status, so that it never runs. Leave a later run alone."""
@@ -239,6 +250,18 @@ class ObjectApplier:
             raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
         self._write(path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)
+
+
+def _reverting_patch(kind: Resource, desired: Object, live: Object) -> Object:
+    """Return the merge patch that reverts an object. Unlike an apply, it removes the fields of other managers."""
+
+    def editable(obj: Object) -> Object:
+        metadata = {key: fields.mapping(obj, "metadata", key) for key in ("labels", "annotations")}
+        return {key: value for key, value in obj.items() if key != "status"} | {"metadata": metadata}
+
+    if not kind.group and kind.kind in _COMPLETED_BY_CONTROLLERS:
+        return {}
+    return dict(replacing_patch(editable(desired_state(kind, live)), editable(desired)))
 
 
 def _with_interim_condition(status: Object) -> Object:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from drkit.cluster.kube import fields, restorable
@@ -37,6 +37,7 @@ from drkit.steps.step import RestoreContext
 from drkit.target.machines import TargetMachines
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 _BLOCK_BYTES = 256 * 1024
 
@@ -49,6 +50,17 @@ def object_selectors(request: RestoreRequest) -> list[str]:
 def selected_namespaces(request: RestoreRequest) -> list[str]:
     """Return the original namespaces of the individually selected objects."""
     return sorted({selector.split("/")[1] for selector in object_selectors(request)})
+
+
+def read_objects(
+    vaults: Mapping[str, Vault], source: SourceEntry, warn: Callable[[str], None]
+) -> Iterator[TypedObject]:
+    """Yield the raw objects of an export, and those that older exports add to a partial one."""
+    with open_checked(vaults[source.vault], source) as reader:
+        yield from read_export.read_raw_objects(reader.read, ExportDetails.of(source))
+        while reader.read(_BLOCK_BYTES):
+            pass
+    yield from partial_manifests.earlier_objects(vaults, source, warn)
 
 
 class BackedUpObjects:
@@ -85,12 +97,7 @@ class BackedUpObjects:
             return self._loaded
 
     def _read_all(self) -> Iterator[TypedObject]:
-        source = self.source
-        with open_checked(self._vaults[source.vault], source) as reader:
-            yield from read_export.read_raw_objects(reader.read, ExportDetails.of(source))
-            while reader.read(_BLOCK_BYTES):
-                pass
-        yield from partial_manifests.earlier_objects(self._vaults, source, self.warnings.append)
+        return read_objects(self._vaults, self.source, self.warnings.append)
 
     def _read_selected(self) -> Iterator[TypedObject]:
         objects = self._read_all()

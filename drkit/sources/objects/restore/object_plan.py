@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from drkit.common.errors import VerificationFailed
+from collections.abc import Mapping
+
+from drkit.cluster.kube import fields
+from drkit.common.errors import NoSuchPoint, VerificationFailed
+from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.restore.backed_up_objects import object_selectors, selected_namespaces
+from drkit.sources.objects.export import manifest_path
+from drkit.sources.objects.restore.backed_up_objects import object_selectors, read_objects, selected_namespaces
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
-from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, parse_selector
+from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, parse_selector, select_objects
 from drkit.sources.objects.restore.object_steps import (
     ApplyManifests,
     ApplyPatches,
@@ -17,11 +22,12 @@ from drkit.sources.objects.restore.object_steps import (
 )
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import RestoreMode
+from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restorer import DescriptorReader, Restorer
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import SelectedSource
+from drkit.vault.vault import Vault
 
 
 class ObjectRestorer(Restorer):
@@ -52,6 +58,13 @@ class ObjectRestorer(Restorer):
     def source_selector(self, selector: str) -> str:
         return selector.partition("/")[0]
 
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
+        selectors = [parse_selector(text) for text in object_selectors(request)]
+        for kind, obj in select_objects(read_objects(vaults, source, lambda _: None), selectors):
+            is_selected_namespace = kind.kind == "Namespace" and fields.name(obj) in selected_namespaces(request)
+            if is_selected_namespace and fields.at(obj, "metadata", "deletionTimestamp"):
+                raise NoSuchPoint(f"namespace {fields.name(obj)} was being deleted during the backup")
+
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
         earlier = []
         for older in partial_manifests.select_earlier(choice, backups.catalog.points, backups.vaults):
@@ -64,10 +77,24 @@ class ObjectRestorer(Restorer):
         return partial_manifests.with_earlier(entry, earlier)
 
     def extract(self, extraction: ExtractCall) -> None:
+        if extraction.items:
+            _extract_selected(extraction)
+            return
         source = extraction.source
         earlier = partial_manifests.earlier_files(extraction.vaults, source, extraction.warn)
         with open_checked(extraction.vault, source) as reader:
             read_export.extract_export(reader.read, ExportDetails.of(source), extraction.output, earlier)
+
+
+def _extract_selected(extraction: ExtractCall) -> None:
+    objects = read_objects(extraction.vaults, extraction.source, extraction.warn)
+    selected = select_objects(objects, [parse_selector(text) for text in extraction.items])
+    with extraction.directory() as directory:
+        for kind, obj in read_export.restorable_objects(selected):
+            file = directory / manifest_path(kind, fields.namespace(obj), fields.name(obj))
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch(mode=0o600)
+            file.write_text(dump_yaml(obj), encoding="utf-8")
 
 
 def _apply_selected(draft: PlanDraft) -> ApplySelectedObjects:

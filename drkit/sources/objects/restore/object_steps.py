@@ -33,6 +33,7 @@ from drkit.sources.objects.restore.object_verification import (
     verify_objects,
 )
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
+from drkit.sources.objects.restore.running_cluster import follows_databases, list_object_changes, waiting_for_data
 from drkit.sources.objects.restore.suspend_workloads import (
     ObjectIdentity,
     object_identity,
@@ -40,11 +41,12 @@ from drkit.sources.objects.restore.suspend_workloads import (
 )
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
 from drkit.sources.postgres.restore.database_steps import pending_hosts, recreated_clusters
-from drkit.steps.plan_contents import PendingData
+from drkit.steps.plan_contents import PendingData, PlannedChange
 from drkit.steps.request import RestoreMode
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import wait_for_deletions
 from drkit.target.machines import TargetMachines
 from drkit.target.rehearsal_namespaces import create_namespaces, namespace_labels
 
@@ -76,7 +78,14 @@ class _ApplyStep(Step):
         backup, is_new = call.context.shared(BackedUpObjects), call.context.plan.mode.is_rebuild
         for message in backup.old_namespace_warnings()[:_MAX_LISTED]:
             call.warn(message)
-        summary, refused = try_apply(admin_api(call), backup.load(), transform, in_use=not is_new, defer_limits=is_new)
+        summary, refused = try_apply(
+            admin_api(call),
+            backup.load(),
+            transform,
+            in_use=not is_new,
+            defer_limits=is_new,
+            exact=call.context.request.is_undo,
+        )
         for message in backup.warnings:
             call.warn(message)
         report_applied(call, backup.load(), summary)
@@ -109,18 +118,43 @@ class ApplySelectedObjects(_ApplyStep):
 
     objects: str
 
+    def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:
+        return list_object_changes(context)
+
     def run(self, call: StepCall) -> AppliedObjects:
         api, backup = admin_api(call), call.context.shared(BackedUpObjects)
-        transform = admission_filter(call.context)
+        wait_for_deletions(call)
+        transform = waiting_for_data(api, call.context, admission_filter(call.context))
         if expires := call.context.request.expires:
             labels = namespace_labels(call.context.restore_id, expires)
             create_namespaces(api, backup.namespaces.values(), labels)
             transform = NamespaceLabelTransform(labels, transform)
         result, refused = self.apply(call, transform)
-        # Owners have had no time to generate their objects.
-        comparison = verify_objects(api, replace(backup.load(), skipped=()), transform)
+        # Owners have had no time to generate their objects. A claim gets its new volume in the step that fills it.
+        objects, filled = backup.load(), call.context.plan.pending.claims
+        entries = [
+            entry for entry in objects.entries if not (entry.unbound and (entry.namespace, entry.name) in filled)
+        ]
+        comparison = verify_objects(api, replace(objects, entries=entries, skipped=()), transform)
         report_comparison(call, backup.load(), comparison, refused)
         return result.replace(compared=_COMPARED, differing_objects=comparison.differing)
+
+
+class ApplyDatabaseObjects(Step):
+    """Applies what ``ApplySelectedObjects`` has left until the databases are loaded."""
+
+    action = "database-objects"
+    title = "apply the poolers and other objects of the CloudNativePG clusters"
+    category = StepCategory.OBJECTS
+
+    def run(self, call: StepCall) -> StepResult:
+        api, plan, objects = admin_api(call), call.context.plan, call.context.shared(BackedUpObjects).load()
+        entries = [entry for entry in objects.entries if follows_databases(objects.load(entry), plan.pending)]
+        objects, admit = replace(objects, entries=entries, skipped=()), admission_filter(call.context)
+        _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.request.is_undo)
+        comparison = verify_objects(api, objects, admit)
+        report_comparison(call, objects, comparison, refused)
+        return StepResult(differing_objects=comparison.differing)
 
 
 class RestoreOwners(Step):
@@ -295,11 +329,17 @@ class NamespaceLabelTransform:
 
 
 def try_apply(
-    api: KubeApi, objects: SpooledObjects, transform: Transform, *, in_use: bool, defer_limits: bool = False
+    api: KubeApi,
+    objects: SpooledObjects,
+    transform: Transform,
+    *,
+    in_use: bool,
+    defer_limits: bool = False,
+    exact: bool = False,
 ) -> tuple[ApplySummary, Mapping[ObjectEntry, str]]:
     """Apply the objects, and return the summary and the reason for each refused one."""
     try:
-        return apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits), {}
+        return apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits, exact=exact), {}
     except ObjectsRefused as error:
         return error.summary, error.refused
 

@@ -6,6 +6,7 @@ Extra objects are not errors, since a new cluster creates objects of its own.
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
 from collections import Counter
@@ -379,7 +380,7 @@ def report_comparison(
             call.warn(f"{result.kind} left out: {', '.join(result.omitted)}")
     if explained:
         counts = ", ".join(f"{rule} {count}" for rule, count in sorted(explained.items()))
-        call.note(f"objects with expected differences, by rule: {counts}")
+        logging.getLogger(__name__).info("objects with expected differences, by rule: %s", counts)
 
 
 def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:

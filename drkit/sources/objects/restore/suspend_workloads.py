@@ -74,6 +74,11 @@ def withhold_patch(obj: Object, sources: Iterable[str]) -> Object:
     return {"metadata": {"annotations": annotations}, "spec": _suspended_spec(obj)}
 
 
+def withhold(obj: Object, sources: Iterable[str]) -> Object:
+    """Return a copy of the object with ``withhold_patch`` applied."""
+    return _patched_copy(obj, withhold_patch(obj, sources))
+
+
 def awaited_sources(obj: Object) -> set[str]:
     """Return the sources that ``withhold_patch`` has recorded."""
     sources = fields.at(_saved_state(obj), "awaits")
@@ -228,3 +233,10 @@ def matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
 def is_deferred_controller(obj: Object) -> bool:
     """Return whether a workload must stay suspended until the restore ends, and never run in a rehearsal."""
     return any(matches_name(container.get("image"), DEFERRED_CONTROLLERS) for container in list_containers(obj))
+
+
+def replacing_patch(current: Any, desired: Any) -> Any:
+    """Return the merge patch that turns one value into another. A key is removed only if the patch names it."""
+    if not isinstance(current, dict) or not isinstance(desired, dict):
+        return desired
+    return {key: replacing_patch(current.get(key), desired.get(key)) for key in current | desired}

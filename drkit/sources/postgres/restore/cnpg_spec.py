@@ -19,6 +19,7 @@ from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.restorable import strip_generated_fields
+from drkit.sources.objects.restore.suspend_workloads import replacing_patch
 from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.details import DumpDetails
 
@@ -125,15 +126,10 @@ def finishing_patch(replacement: Object) -> Object | None:
         declared = json.loads(fields.text(replacement, "metadata", "annotations", _SOURCES_ANNOTATION))
     except (ValueError, RecursionError):
         return None
-    spec = {key: _replacing(fields.at(replacement, "spec", key), fields.at(declared, key)) for key in _DATA_SOURCES}
+    spec = {
+        key: replacing_patch(fields.at(replacement, "spec", key), fields.at(declared, key)) for key in _DATA_SOURCES
+    }
     return {"metadata": {"annotations": {RESTORE_ID_ANNOTATION: None, _SOURCES_ANNOTATION: None}}, "spec": spec}
-
-
-def _replacing(current: Any, desired: Any) -> Any:
-    """Return the merge patch that turns one value into another. A key is removed only if the patch names it."""
-    if not isinstance(current, dict) or not isinstance(desired, dict):
-        return desired
-    return {key: _replacing(current.get(key), desired.get(key)) for key in current | desired}
 
 
 def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:

@@ -7,16 +7,18 @@ from dataclasses import replace
 from typing import Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists
 from drkit.cluster.kube.api_errors import DENIALS
 from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefused
 from drkit.common.values import Ref
-from drkit.sources.k3s.restore.stale_objects import POOLERS, SECRETS
+from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS, SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
 from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, ObjectEntry
 from drkit.sources.objects.restore.object_steps import by_selector, try_apply
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
+from drkit.sources.postgres.restore.cnpg_recreate import is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
 from drkit.steps.request import RestoreMode
@@ -68,6 +70,11 @@ class RecreateCluster(Step):
     def run(self, call: StepCall) -> CreatedCluster:
         if call.context.plan.mode is RestoreMode.ETCD:
             return self._create(call, None)  # the replacement was recorded when the old Cluster was removed
+        if call.context.plan.mode is RestoreMode.PARTIAL:
+            live = get_if_exists(admin_api(call), CLUSTERS.object_path(*self.cluster))
+            if live and not is_created_by(live, call.context.restore_id):
+                return CreatedCluster(cluster=self.cluster, skipped=True)
+            return self._create(call, self._build_replacement(call))
         created = self._create(call, self._build_replacement(call))
         return created.replace(refused=by_selector(self._create_poolers(call)))
 

@@ -10,7 +10,7 @@ from tempfile import gettempdir
 
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.sql.connection import APPLICATION_NAME
-from drkit.common.config.sections import DsnDatabase
+from drkit.common.config.sections import DsnDatabase, LiveTarget
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.progress import Task
 from drkit.common.values import Ref
@@ -28,6 +28,7 @@ from drkit.sources.postgres.restore.database_steps import (
     RenameDatabase,
     RestoreProperties,
     VerifyDatabase,
+    other_name,
 )
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
@@ -45,6 +46,7 @@ class DatabaseRestorer(TableRestorer):
     """Plans each database together with the roles that own its objects."""
 
     needs_kinds = ("globals",)
+    restores_beside = True
 
     def plan(self, draft: PlanDraft) -> None:
         databases = draft.selected_of_kind("database")
@@ -75,7 +77,7 @@ class RolesRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         if draft.selected_of_kind("database") or not draft.request.only:
             return
-        if draft.mode is RestoreMode.DATABASES:
+        if draft.mode is RestoreMode.DATABASES and not isinstance(draft.target, LiveTarget):
             _add_external_roles(draft, draft.selected_of_kind("globals"))
         elif len(draft.selected_of_kind("globals")) == len(draft.selected):
             raise UsageError(
@@ -121,7 +123,7 @@ def _plan_cnpg_clusters(draft: PlanDraft) -> None:
             draft.warn(f"{source.name} is skipped, and its cluster is not recreated for it")
     for cluster, databases in clusters.items():
         _plan_cnpg_cluster(draft, cluster, databases)
-    if clusters and draft.mode.is_rebuild:
+    if draft.pending.clusters:
         _plan_handover(draft)
     if not draft.request.only and "manifests" in draft.sources:
         _warn_of_empty_clusters(draft, len(clusters))
@@ -132,26 +134,35 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
     cluster = draft.request.renamed(original)
     roles = f"globals/{original}" if f"globals/{original}" in draft.sources else ""
     after = []
-    if draft.mode.is_rebuild:
+    request = draft.request
+    has_objects = cluster == original and f"manifests/{original.namespace}" in request.only
+    if draft.mode.is_rebuild or has_objects:
         from drkit.sources.postgres.restore.cnpg_step import RecreateCluster  # noqa: PLC0415 - slow to import
 
         draft.pending.clusters.append(cluster)
         after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
     if roles:
-        after = [draft.add(RestorePhase.DATA, CreateRoles(cluster=cluster, source=roles), *after)]
+        # A role that was dropped on purpose must not come back with an unrelated database.
+        step = CreateRoles(cluster=cluster, source=roles, all_roles=not request.is_undo)
+        after = [draft.add(RestorePhase.DATA, step, *after)]
     for source in databases:
-        if draft.request.only or not is_empty_maintenance(source):
-            _add_database(draft, source, source.name.split("/", 3)[3], cluster, after)
+        is_implied = not request.only or any(
+            text.endswith("/") and source.name.startswith(text) for text in request.only
+        )
+        if not (is_implied and is_empty_maintenance(source)):
+            _add_database(draft, source, other_name(request, source.name.split("/", 3)[3]), cluster, after)
         else:
             draft.notes.append(f"{source.name} is left out: it is empty, and every new cluster has one")
 
 
 def _plan_handover(draft: PlanDraft) -> None:
-    from drkit.sources.objects.restore.object_steps import RestoreOwners  # noqa: PLC0415 - slow to import
+    from drkit.sources.objects.restore import object_steps  # noqa: PLC0415 - slow to import
     from drkit.sources.postgres.restore import cnpg_handover  # noqa: PLC0415 - slow to import
 
     if draft.mode is RestoreMode.ETCD:
-        draft.add(RestorePhase.OWNERS, RestoreOwners())
+        draft.add(RestorePhase.OWNERS, object_steps.RestoreOwners())
+    elif draft.mode is RestoreMode.PARTIAL:
+        draft.add(RestorePhase.SERVER_DATA, object_steps.ApplyDatabaseObjects())
     draft.add(RestorePhase.OWNERS, cnpg_handover.RestoreBootstrap())
     draft.add(RestorePhase.HANDOVER, cnpg_handover.AwaitDatabaseReplicas())
 
@@ -177,6 +188,8 @@ def _match_databases(draft: PlanDraft, sources: Sequence[SourceEntry]) -> dict[s
     """Return the source for each of the target's databases that gets one."""
     target, names = draft.request.target, [database.name for database in draft.target.databases]
     destinations = {source.name: match_database(source.name, names) for source in sources}
+    if isinstance(draft.target, LiveTarget):  # a similar name is another live database
+        destinations = {name: found if name == f"database/{found}" else None for name, found in destinations.items()}
     unmatched = [name for name, database in destinations.items() if database is None]
     if draft.mode is RestoreMode.DATABASES:
         # If only the maintenance database was requested, report it as unmatched instead of skipping it.
@@ -283,6 +296,7 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
 
 def _find_table_destination(context: RestoreContext, source: str) -> RestoreDestination:
     config, to = context.config, context.plan.target
+    to = "" if to and isinstance(context.target, LiveTarget) else to
     is_cnpg = source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
     if not to and is_cnpg and (api := connect_cluster(config.cluster)):
         _, namespace, cluster, database = source.split("/", 3)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
-from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.cluster.views.postgres_views import PostgresView
+from drkit.common.config.sections import LiveTarget, source_matches, source_names
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
@@ -23,12 +25,20 @@ from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.restore_roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
-from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, check_database
+from drkit.sources.postgres.restore.swap_database import MAX_NAME_BYTES, find_owner, kept_name, swap_database
+from drkit.sources.postgres.restore.target_database import (
+    PrimaryDestination,
+    TargetDatabase,
+    check_database,
+    current_server,
+)
 from drkit.sources.postgres.stored_dump import read_globals
-from drkit.steps.plan_contents import DataLocation
+from drkit.steps.plan_contents import DataLocation, PlannedChange
+from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
+from drkit.target.live_objects import LiveObjects
 
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
@@ -78,8 +88,9 @@ class CreateRoles(_ServerStep):
 
     def run(self, call: StepCall) -> StepResult:
         context, servers, needed = call.context, self._servers(call), None
-        if not self.all_roles:
-            sources = (context.sources[load.source] for load in planned_loads(context.plan, None))
+        is_new = self.cluster in recreated_clusters(context)
+        if not (self.all_roles or is_new):
+            sources = (context.sources[load.source] for load in planned_loads(context.plan, self.cluster))
             needed = {role for source in sources for role in DumpDetails.of(source).roles}
             if not any(missing_roles(server, needed) for server in servers):
                 return StepResult()
@@ -88,7 +99,6 @@ class CreateRoles(_ServerStep):
             call.partial(item.what, reason=item.reason, retry=item.retry)
 
         script, on_refusal = read_globals(call.vault, call.source), None if context.request.strict else report
-        is_new = self.cluster in recreated_clusters(context)
         created = []
         for server in servers:
             created += create_roles(server, script, needed, on_refusal, call.warn, is_new=is_new)
@@ -118,7 +128,8 @@ class DatabaseStep(_ServerStep):
         return f"{self.cluster}/{self.database}" if self.cluster else self.database
 
     def target(self, call: StepCall) -> TargetDatabase:
-        return TargetDatabase(self.destination(call, self.database), call.source)
+        swaps = call.context.request.is_undo and self.cluster not in recreated_clusters(call.context)
+        return TargetDatabase(self.destination(call, self.database), call.source, swaps=swaps)
 
 
 class CreateDatabase(DatabaseStep):
@@ -157,6 +168,42 @@ class LoadDatabase(DatabaseStep):
         external = context.shared(_external_databases).get(self.database)
         return DataLocation(hosts=_remote_hosts([external]), database=external.database) if external else DataLocation()
 
+    def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
+        request, database = context.request, self.find_live(context)
+        if database:
+            check_database(database, must_be_empty=False, accept_data_loss=request.accept_data_loss)
+        owner = find_owner(current_server(database.destination)) if database else None
+        name = request.new_name or self.subject
+        if database is None or owner is None:
+            yield PlannedChange(f"create database {name}")
+            return
+        if not request.new_name:
+            _require_time(context, self.source)
+        elif (original := database.details.properties["owner"]) != owner:
+            yield PlannedChange(f"give {name} to the role {original}: its owner {owner} may lose access")
+        yield PlannedChange(
+            f"replace database {name}, disconnect its clients, and keep the current one under another name",
+            overwrites=self._source_of_copy(context) if request.new_name else self.source,
+        )
+
+    def _source_of_copy(self, context: RestoreContext) -> str:
+        """Return the source of the database that ``--as`` names, if backups include it."""
+        known = {source.name for point in context.catalog.points for source in point.sources}
+        return name if self.cluster and (name := f"database/{self.subject}") in known else ""
+
+    def find_live(self, context: RestoreContext) -> TargetDatabase | None:
+        """Return the database before any step has run, or None if the restore has yet to create its server."""
+        source, swaps = context.sources[self.source], context.request.is_undo
+        if self.cluster is None:
+            return TargetDatabase(context.shared(_external_databases)[self.database], source, swaps=swaps)
+        live, namespace = context.shared(LiveObjects), self.cluster.namespace
+        if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
+            primary = PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
+            return TargetDatabase(primary, source, swaps=swaps)
+        if namespace not in context.plan.namespaces:
+            raise PreflightFailed(f"Cluster {self.cluster} not found", f"drkit undo namespace/{namespace}")
+        return None
+
     @classmethod
     def check(cls, context: RestoreContext) -> None:
         for load in planned_loads(context.plan, None):
@@ -166,7 +213,7 @@ class LoadDatabase(DatabaseStep):
 
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
-        """Check all external databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
+        """Check the external and the live databases, and raise one error. ``TargetNotEmpty`` takes precedence."""
         loads, destinations = planned_loads(context.plan, None), context.shared(_external_databases)
         # One server that stays down must not block the others: its steps fail again, and are given up.
         tried = {
@@ -185,10 +232,14 @@ class LoadDatabase(DatabaseStep):
                 context.vaults[source.vault].prefetch(source.archive, source.path)
                 context.stack.callback(context.vaults[source.vault].drop_prepared)
         problems: list[DrkitError] = []
+        if isinstance(context.target, LiveTarget) and not (context.started or context.plan.namespaces):
+            loads += [load for load in context.plan.steps_of(cls) if load.cluster and load.source not in expendable]
         for load in loads:
+            if (database := load.find_live(context)) is None:
+                continue
             try:
                 check_database(
-                    TargetDatabase(destinations[load.database], context.sources[load.source]),
+                    database,
                     must_be_empty=load.id not in context.started,
                     accept_data_loss=context.request.accept_data_loss,
                 )
@@ -205,9 +256,10 @@ class LoadDatabase(DatabaseStep):
         origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
-        result = load_and_verify.load_dump(
-            database, origin, sessions=sessions, resumed=call.is_retry, strict=context.request.strict
-        )
+        # A partial result replaces a live database only if the user has accepted that.
+        replaces = database.swaps and find_owner(current_server(database.destination)) is not None
+        strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
+        result = load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry, strict=strict)
         _warn(call, database, result.warnings)
         for item in result.refused:
             call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.retry)
@@ -260,7 +312,11 @@ class RenameDatabase(DatabaseStep):
     title = "give the staging database its final name"
 
     def run(self, call: StepCall) -> None:
-        load_and_verify.rename_database(self.target(call))
+        database = self.target(call)
+        name = database.destination.database
+        if database.swaps and swap_database(database, kept := kept_name(name, call.context.restore_id)):
+            call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
+        load_and_verify.rename_database(database)
 
 
 class RestoreProperties(DatabaseStep):
@@ -271,8 +327,30 @@ class RestoreProperties(DatabaseStep):
     title = "restore the database's owner, privileges, settings and comment"
 
     def run(self, call: StepCall) -> None:
-        for difference in load_and_verify.restore_properties(self.target(call), resumed=call.is_retry):
+        database = self.target(call)
+        for difference in load_and_verify.restore_properties(database, resumed=call.is_retry or database.swaps):
             call.warn(difference)
+
+
+def other_name(request: RestoreRequest, database: str) -> str:
+    """Return the name that ``--as`` gives a database, or else its own."""
+    name = request.new_name
+    if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
+        raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")
+    return name or database
+
+
+def _require_time(context: RestoreContext, source: str) -> None:
+    request, archived = (
+        context.request,
+        (name for entry in context.config.wal_databases for name in source_names(entry)),
+    )
+    is_newest = not request.at and request.point == LATEST and source not in dict(request.take)
+    if is_newest and any(source_matches(source, name) for name in archived):
+        raise UsageError(
+            f"{source} is archived continuously, so its newest state includes the mistake",
+            "add a time just before it, such as --at '10 minutes ago'",
+        )
 
 
 def recreated_clusters(context: RestoreContext) -> list[Ref]:
@@ -307,7 +385,10 @@ def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
     bin_dirs = tuple(context.config.postgresql.bin_dirs)
     plan, databases = context.plan, {}
     needed = {load.database for load in planned_loads(plan, None) if load.source not in plan.request.give_up}
-    for entry in context.target.databases:
+    entries = context.target.databases
+    if isinstance(context.target, LiveTarget):  # its other servers must not get this one's roles
+        section, entries = "databases", [entry for entry in entries if entry.name in needed]
+    for entry in entries:
         try:
             dsn = read_dsn(entry, section)
         except ConfigurationError:
@@ -315,6 +396,7 @@ def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
             if entry.name in needed or plan.mode.is_rebuild or not plan.steps_of(LoadDatabase):
                 raise
         else:
+            dsn = dsn.with_database(other_name(plan.request, dsn.database)) if plan.request.new_name else dsn
             databases[entry.name] = NetworkDatabase(replace(dsn, application=session), None, bin_dirs)
     return databases
 

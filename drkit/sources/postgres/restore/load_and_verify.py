@@ -79,7 +79,7 @@ def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *
         reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
         raise RestoreFailed(
             f"{server.display_name}: PostgreSQL refused {reasons}",
-            "to restore everything else despite --strict, add --accept-data-loss when you continue",
+            "to restore everything else, add --accept-data-loss when you continue",
         )
 
 
@@ -93,7 +93,8 @@ def create_database(database: TargetDatabase) -> list[str]:
     def step(server: DatabaseServer, _: int) -> list[str]:
         with maintenance_session(server) as session:
             drop_staging(session, server)
-            return [] if database_exists(session, server.database) else _create_staging(session, server, database)
+            in_place = not database.swaps and database_exists(session, server.database)
+            return [] if in_place else _create_staging(session, server, database)
 
     return retry_on_failover(database.destination, step)
 
@@ -260,7 +261,7 @@ class _DatabaseLoad:
         server, staging = self.server, staging_name(self.server.database)
         with maintenance_session(server) as session:
             has_staging = has_own_staging(session, server)
-            if not has_staging and database_exists(session, server.database):
+            if not (has_staging or self.database.swaps) and database_exists(session, server.database):
                 return None
             if self.resumed or not has_staging:
                 drop_staging(session, server)
@@ -269,8 +270,13 @@ class _DatabaseLoad:
                 return self._fill_staging()
             except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
                 raise
-            except _NeedsFinalName:
+            except _NeedsFinalName as error:
                 drop_staging(session, server)
+                if database_exists(session, server.database):
+                    raise TargetNotEmpty(
+                        f"{server.display_name}: an extension, such as pg_cron, cannot be restored under another name",
+                        "stop the applications, rename the live database, and repeat the command",
+                    ) from error
                 _create_staging(session, server, self.database)
                 admit_all_roles(session, staging)
                 session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")

@@ -234,8 +234,7 @@ class PointInTimeRecovery:
             names = (name for period in history.periods for mark in period.marks for name in mark.databases if name)
             candidates = {f"{source}/{name}" for name in names} | {*self._dumps, *only}
             candidates = {name for name in candidates if name.startswith(f"{source}/")}
-        selectors = [selector for selector in only if "/" in selector]
-        required = {name for name in candidates if selectors and is_selected(_placeholder(name), selectors)}
+        required = {name for name in candidates if name in only and not name.endswith("/")}
         if isinstance(entry, CnpgDatabase) and entry.databases is None:
             dumped = candidates & self._dumps.keys()
             is_decided = bool(dumped) and dumped <= self._decided

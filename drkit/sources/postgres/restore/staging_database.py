@@ -192,9 +192,9 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
     staging = staging_name(server.database)
     if not database_exists(session, staging):
         return
-    _require_verified(session, server, staging)
+    require_verified(session, server, staging)
     try:
-        _run_exclusively(session, server, lambda: _rename(session, server, staging))
+        _run_exclusively(session, server, lambda: _rename(session, server))
     except StatementFailed as error:
         if error.sqlstate != DUPLICATE_DATABASE:
             raise
@@ -205,7 +205,8 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
         ) from error
 
 
-def _require_verified(session: SqlSession, server: DatabaseServer, database: str) -> None:
+def require_verified(session: SqlSession, server: DatabaseServer, database: str) -> None:
+    """Raise ``VerificationFailed`` unless a database has the mark of ``mark_verified``."""
     query = "select pg_catalog.shobj_description(oid, 'pg_database') from pg_catalog.pg_database where datname = "
     row = session.execute(query + quote_literal(database)).fetchone()
     if row is None or row[0] != _VERIFIED_COMMENT:
@@ -217,18 +218,24 @@ def _require_verified(session: SqlSession, server: DatabaseServer, database: str
         )
 
 
-def _rename(session: SqlSession, server: DatabaseServer, staging: str) -> None:
+def _rename(session: SqlSession, server: DatabaseServer) -> None:
     session.execute("begin")
     try:
-        session.execute(f"alter database {quote_identifier(staging)} rename to {quote_identifier(server.database)}")
-        # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
-        _require_verified(session, server, server.database)
-        session.execute(f"comment on database {quote_identifier(server.database)} is null")
-        admit_all_roles(session, server.database)
+        publish_staging(session, server)
     except (StatementFailed, VerificationFailed):
         session.execute("rollback")
         raise
     session.execute("commit")
+
+
+def publish_staging(session: SqlSession, server: DatabaseServer) -> None:
+    """Rename the staging database and open it to clients, in the caller's transaction."""
+    name = quote_identifier(server.database)
+    session.execute(f"alter database {quote_identifier(staging_name(server.database))} rename to {name}")
+    # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
+    require_verified(session, server, server.database)
+    session.execute(f"comment on database {name} is null")
+    admit_all_roles(session, server.database)
 
 
 def application_name(restore_id: str) -> str:

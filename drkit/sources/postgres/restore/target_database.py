@@ -6,7 +6,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import TypeVar
 
@@ -60,6 +60,9 @@ class TargetDatabase:
 
     destination: RestoreDestination
     source: SourceEntry
+    _: KW_ONLY
+    swaps: bool = False
+    """The dump goes into a staging database even if the database exists; see ``swap_database``."""
 
     @cached_property
     def details(self) -> DumpDetails:
@@ -90,7 +93,9 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
         exists = database_exists(session, server.database)
         if not exists:
             _require_createdb(session, server)
-    if exists:
+        elif database.swaps:
+            _require_rename(session, server)
+    if exists and not database.swaps:
         with database_session(server) as session:
             _check_encoding(session, server, database)
             _require_create(session, server)
@@ -154,6 +159,17 @@ def _require_createdb(session: SqlSession, server: DatabaseServer) -> None:
         )
 
 
+def _require_rename(session: SqlSession, server: DatabaseServer) -> None:
+    query = """select rolsuper or (rolcreatedb and pg_has_role(datdba, 'usage')), rolname
+        from pg_catalog.pg_roles, pg_catalog.pg_database where rolname = current_user and datname = """
+    allowed, user = fetch_one(session, query + quote_literal(server.database))
+    if not allowed:
+        raise PreflightFailed(
+            f"{server.display_name}: {user} may not replace the database",
+            "use a dsn of a superuser, or of the database's owner with the attribute CREATEDB",
+        )
+
+
 def require_empty(session: SqlSession, server: DatabaseServer) -> None:
     """Raise ``TargetNotEmpty`` if the database contains user objects."""
     objects = system_catalog.list_user_objects(session)
@@ -161,7 +177,7 @@ def require_empty(session: SqlSession, server: DatabaseServer) -> None:
         listed = join_truncated([f"{kind} {name}" for kind, name in objects], MAX_LISTED_OBJECTS)
         raise TargetNotEmpty(
             f"{server.display_name} is not empty: {listed}; nothing was changed",
-            "restore into an empty database, or continue an interrupted restore with --resume",
+            "restore into an empty database, or replace the live one with drkit undo",
         )
 
 

@@ -1,0 +1,155 @@
+"""``drkit undo``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from drkit.cli.common import (
+    ConfigOption,
+    ConfirmOption,
+    JsonOption,
+    confirm_by_name,
+    exit_codes_help,
+    handle_errors,
+    is_verbose,
+    print_lines,
+    print_notice,
+    reporter,
+    show_json,
+)
+from drkit.cli.restore_options import (
+    AcceptLossOption,
+    AtOption,
+    PointOption,
+    TakeOption,
+    parse_restore_time,
+    parse_taken,
+)
+from drkit.common.config_option import add_config_option
+from drkit.common.errors import SourceFailed, UsageError
+from drkit.common.redaction import mask
+from drkit.common.text_format import format_age, format_table, printable, printable_message
+
+if TYPE_CHECKING:
+    from drkit.restore.undo_run import UndoPreview, UndoResult
+    from drkit.steps.request import RestoreRequest
+    from drkit.vault.site import Site
+
+_NO_CHANGE = "nothing differs from this backup; drkit find NAME shows earlier versions, and --at chooses one"
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command("undo", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(undo)
+
+
+@handle_errors
+def undo(
+    names: Annotated[
+        list[str], typer.Argument(help="NAMESPACE, NAMESPACE/KIND/NAME, NAMESPACE/CLAIM:PATH or database/NAME.")
+    ],
+    at: AtOption = "",
+    point: PointOption = "latest",
+    new_name: Annotated[
+        str, typer.Option("--as", metavar="NAME", help="Restore a database or table beside the live one.")
+    ] = "",
+    plan: Annotated[bool, typer.Option("--plan", help="Only show what would change.")] = False,
+    confirm: ConfirmOption = "",
+    take: TakeOption = None,
+    no_save: Annotated[bool, typer.Option("--no-save", help="Do not save what is overwritten.")] = False,
+    accept_data_loss: AcceptLossOption = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Bring back a namespace, object, file or database.
+
+    Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites.
+    """
+    from drkit.common.config.sections import LIVE_TARGET
+    from drkit.restore import undo_run
+    from drkit.steps.request import RestoreRequest
+    from drkit.vault.site import open_site
+
+    request = RestoreRequest(
+        target=LIVE_TARGET,
+        is_undo=True,
+        only=tuple(names),
+        at=parse_restore_time(at),
+        point=point,
+        take=parse_taken(take or []),
+        new_name=new_name,
+        no_save=no_save,
+        accept_data_loss=accept_data_loss,
+    )
+    site = open_site(config_file)
+    if new_name and undo_run.selects_table(site, request):
+        _restore_table(site, request, plan=plan, as_json=as_json)
+    elif plan:
+        with reporter() as progress:
+            preview = undo_run.preview_undo(site, request, progress)
+        _show_preview(preview, as_json=as_json)
+    else:
+        _show_result(_ask_and_undo(site, request, confirm), as_json=as_json)
+
+
+def _restore_table(site: Site, request: RestoreRequest, *, plan: bool, as_json: bool) -> None:
+    from drkit.cli.restore_output import show_table
+    from drkit.restore.extract_files import restore_table
+    from drkit.steps.request import TableRequest
+
+    if plan:
+        raise UsageError("--plan does not apply to a table: its restore only creates the new table")
+    with reporter() as progress:
+        table = TableRequest(table="", new_name=request.new_name)
+        result = restore_table(site, request.replace(target=""), table, progress)
+    show_table(result, as_json=as_json)
+
+
+def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> UndoResult:
+    from drkit.restore import undo_run
+
+    progress = reporter()
+    with ExitStack() as shown:
+
+        def approve(preview: UndoPreview) -> None:
+            shown.close()  # progress bars would overwrite the prompt
+            print_notice("\n".join(_format_preview(preview)))
+            saving = "is not saved" if request.no_save else "is saved first"
+            confirm_by_name(site, confirmation)(f"this changes live data; what it overwrites {saving}")
+            shown.enter_context(progress)
+
+        shown.enter_context(progress)
+        return undo_run.undo(site, request, approve, progress)
+
+
+def _format_preview(preview: UndoPreview) -> Iterator[str]:
+    rows = [[printable(source.source), source.point, format_age(source.age)] for source in preview.sources]
+    yield from format_table(["SOURCE", "POINT", "AGE"], rows)
+    yield from (f"warning: {printable_message(warning)}" for warning in preview.warnings)
+    if preview.sources:  # otherwise only the recovery will tell
+        yield "changes:" if preview.changes else _NO_CHANGE
+    yield from (f"  {printable(change.description)}" for change in preview.changes)
+
+
+def _show_preview(preview: UndoPreview, *, as_json: bool) -> None:
+    if as_json:
+        show_json(preview)
+    else:
+        print_lines(_format_preview(preview))
+
+
+def _show_result(result: UndoResult, *, as_json: bool) -> None:
+    from drkit.restore.report_output import format_report
+
+    if as_json or result.report is None:
+        _show_preview(result, as_json=as_json)
+    else:
+        print_lines(format_report(result.report, brief=not is_verbose()))
+        if result.revert:  # on one line, to be copied
+            print(add_config_option(mask(f"to revert: {printable(result.revert)}")))
+    if result.report and result.report.partial:
+        raise typer.Exit(SourceFailed.exit_code)

@@ -1,0 +1,106 @@
+"""Replacing a live database with a verified staging database, in one transaction.
+
+The transaction renames both, and gives the new one its owner, privileges and settings. A client therefore finds either
+database complete, and a crash leaves nothing to repair. While a rename waits for the sessions of a database to end, its
+lock keeps new ones out. A second session ends them during that time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from concurrent.futures import wait
+
+from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.common import process
+from drkit.common.errors import RestoreFailed
+from drkit.sources.postgres import system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer
+from drkit.sources.postgres.restore.staging_database import (
+    database_exists,
+    has_own_staging,
+    publish_staging,
+    require_verified,
+    staging_name,
+    staging_server,
+    terminate_stale_sessions,
+)
+from drkit.sources.postgres.restore.target_database import (
+    TargetDatabase,
+    database_session,
+    fetch_one,
+    maintenance_session,
+    retry_on_failover,
+)
+
+MAX_NAME_BYTES = 63
+_POLL_SECONDS = 0.1
+_NEW_DATABASE: dict[str, object] = {
+    "connection_limit": -1,
+    "is_template": False,
+    "comment": None,
+    "privileges": None,
+    "settings": [],
+}
+
+
+def kept_name(database: str, restore_id: str) -> str:
+    """Return the name under which a replaced database is kept. Backups leave such databases out."""
+    prefix = f"drkit_before_{restore_id.partition('-')[0]}_"
+    fits = len((prefix + database).encode()) <= MAX_NAME_BYTES
+    return prefix + (database if fits else hashlib.sha256(database.encode()).hexdigest()[:16])
+
+
+def find_owner(server: DatabaseServer) -> str | None:
+    """Return the owner of the database, or None if the database does not exist."""
+    query = "select pg_catalog.pg_get_userbyid(datdba) from pg_catalog.pg_database where datname = "
+    with maintenance_session(server) as session:
+        row = session.execute(query + quote_literal(server.database)).fetchone()
+    return str(row[0]) if row else None
+
+
+def swap_database(database: TargetDatabase, kept: str) -> bool:
+    """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent."""
+
+    def step(server: DatabaseServer, _: int) -> bool:
+        outside = server.with_database("template1" if server.database == "postgres" else "postgres")
+        connect = database_session if server.database == "postgres" else maintenance_session
+        with connect(outside) as session, connect(outside) as second:
+            if has_own_staging(session, server):
+                require_verified(session, server, staging_name(server.database))
+                terminate_stale_sessions(session, staging_server(server))
+                session.execute("begin")  # after an error, the end of the session rolls it back
+                if database_exists(session, server.database):
+                    _rename_live(session, second, server, kept)
+                publish_staging(session, server)
+                _set_properties(session, server.database, database)
+                session.execute("commit")
+            return database_exists(session, kept)
+
+    return retry_on_failover(database.destination, step)
+
+
+def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer, kept: str) -> None:
+    (oid,) = fetch_one(session, "select oid from pg_database where datname = " + quote_literal(server.database))  # noqa: S608 - quoted
+    clients = f"from pg_stat_activity where datid = {int(oid)} and usename is not null"
+    rename, refusal = f"alter database {quote_identifier(server.database)} rename to {quote_identifier(kept)}", ""
+    session.execute("set local lock_timeout = '10s'")
+    with process.thread_pool(1, "rename") as pool:
+        renaming = pool.submit(session.execute, rename)
+        while wait([renaming], _POLL_SECONDS).not_done:
+            refusal = try_statement(second, f"select pg_terminate_backend(pid) {clients}")
+    if renaming.exception() and refusal:
+        raise RestoreFailed(
+            f"{server.display_name} was not replaced, because its clients cannot be disconnected: {refusal}",
+            "stop them, or grant pg_signal_backend to the user of the dsn",
+        )
+    renaming.result()
+
+
+def _set_properties(session: SqlSession, name: str, database: TargetDatabase) -> None:
+    """Set what clients depend on. A later step adds the comment, and reports what was refused here."""
+    original = {**database.details.properties, "comment": None}
+    owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(str(original['owner']))}"
+    for statement in (owner, *system_catalog.property_statements(name, original, _NEW_DATABASE)):
+        session.execute("savepoint property")
+        if try_statement(session, statement):
+            session.execute("rollback to savepoint property")

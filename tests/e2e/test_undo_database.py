@@ -1,0 +1,97 @@
+"""``drkit undo`` for a database with a connection string, with Borg and the command line."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.support.postgres.dump_routes import start_server
+from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
+
+UNDO = ("undo", "database/shop", "--confirm", "shop")
+
+
+@pytest.fixture
+def shop(tmp_path: Path, lab_directory: Path) -> Iterator[Site]:
+    """Yield a site whose table was changed after the backup."""
+    with start_server(lab_directory) as server:
+        site = Site(tmp_path, server.postgres, forked=True)
+        query(site, "create role app login password 'secret-of-app'", "postgres")
+        query(site, "create database shop owner app", "postgres")
+        query(
+            site, "alter database shop set work_mem = '7MB'; set role app; create table note as select 'good' as body"
+        )
+        site.write({"shop": "shop"})
+        site.run("backup")
+        query(site, "update note set body = 'oops'")
+        yield site
+
+
+def query(site: Site, statement: str = "table note", database: str = "shop") -> Any:
+    with site.connect(database) as session:
+        cursor = session.execute(statement)
+        return cursor.fetchall()[0][0] if cursor.description else None
+
+
+def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
+    assert "replace database shop" in shop.run("undo", "database/shop", expect=2).err
+    seen, stop = set[object](), threading.Event()
+
+    def reconnect_at_once() -> None:
+        while not stop.is_set():
+            with suppress(psycopg.OperationalError), shop.connect("shop") as session:
+                while not stop.is_set():
+                    seen.update(session.execute("select body, current_setting('work_mem') from note, pg_sleep(0.02)"))
+
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(reconnect_at_once) for _ in range(3)]
+        try:
+            output = shop.run(*UNDO).out
+        finally:
+            stop.set()
+    assert [client.exception() for client in clients] == [None] * 3
+    assert seen == {("oops", "7MB"), ("good", "7MB")}
+    assert "warning" not in output
+    assert query(shop, database=re.findall(r"drkit_before_\w+", output)[0]) == "oops"
+
+    saved, backup = shop.points()
+    assert saved["state"] == "saved by undo"
+    assert shop.run("prune", "--json").json()["vaults"]["databases"]["removed"] == []
+    shop.run("verify")
+    assert {source["point"] for source in shop.run(*UNDO, "--plan", "--json").json()["sources"]} == {backup["id"]}
+    assert saved["id"] not in shop.run("status", "--json", expect=24).out
+    shop.run(*shlex.split(output.partition("to revert: drkit")[2]), "--confirm", "shop")
+    assert query(shop) == "oops"
+
+
+def test_copy_table_and_dropped_database(shop: Site) -> None:
+    query(shop, "create database staging template shop", "postgres")
+    assert "the previous staging is kept" in shop.run(*UNDO, "--as", "staging").out
+    assert "--as NEW_TABLE" in shop.run("undo", "database/shop:public.note", expect=2).err
+    shop.run("undo", "database/shop:public.note", "--as", "earlier")
+    assert (query(shop), query(shop, database="staging"), query(shop, "table earlier")) == ("oops", "good", "good")
+    query(shop, "drop database shop", "postgres")
+    assert shop.run(*UNDO, "--json").json()["revert"] == ""
+    assert query(shop) == "good"
+
+
+def test_failed_swap_changes_nothing_and_can_be_resumed(shop: Site) -> None:
+    (shop.path / "from-0.dsn").write_text(shop.postgres.address("shop", user="app", password="secret-of-app"))
+    assert "app may not replace the database" in shop.run(*UNDO, expect=16).err
+    query(shop, "alter role app createdb")
+    with shop.connect("shop") as superuser:
+        assert "its clients cannot be disconnected" in shop.run(*UNDO, expect=1).err
+        assert superuser.execute("table note").fetchall() == [("oops",)]
+    assert "is saved in point" in shop.run("restore", "--to", "here", "--resume", "--confirm", "shop").err
+    assert query(shop) == "good"

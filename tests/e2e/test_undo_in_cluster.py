@@ -1,0 +1,186 @@
+"""Everyday accidents in a running cluster. Each test leaves the namespace as it was backed up."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.backup.find_items import find_items
+from drkit.backup.read_backup import format_item, list_files
+from drkit.cluster.kube.api import get_if_exists
+from drkit.common.errors import NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common.progress import PlainReporter
+from drkit.restore import undo_run
+from drkit.restore.extract_files import extract
+from drkit.restore.run import preview_restore, restore
+from drkit.restore.undo_run import UndoResult
+from drkit.steps.request import RestoreRequest
+from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+SETTINGS, WEB = f"{WIKI}/configmaps/settings", f"{DEPLOYMENTS}/web"
+CLUSTER_KINDS = ("manifests", "volumes", "command")
+
+
+@pytest.fixture(scope="module")
+def wiki(tmp_path_factory: pytest.TempPathFactory, lab_directory: Path) -> Iterator[LiveWiki]:
+    with live_wiki(tmp_path_factory.mktemp("wiki"), lab_directory) as running:
+        running.back_up("database", "globals")
+        running.back_up(*CLUSTER_KINDS)
+        yield running
+
+
+def here(*names: str, **options: Any) -> RestoreRequest:
+    return RestoreRequest(target="here", only=names, **options)
+
+
+def undo(wiki: LiveWiki, *names: str, **options: Any) -> UndoResult:
+    result = undo_run.undo(wiki.site, here(*names, is_undo=True, **options), lambda _: None, PlainReporter())
+    assert result.report is None or result.report.partial == ()
+    return result
+
+
+def revert(wiki: LiveWiki, result: UndoResult) -> UndoResult:
+    _, _, *names, _, point = shlex.split(result.revert)
+    return undo(wiki, *names, point=point)
+
+
+def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
+    good = wiki.back_up("manifests")
+    wiki.api.delete(SETTINGS)
+    wiki.back_up("manifests")
+    with pytest.raises(NoSuchPoint) as raised:
+        preview_restore(wiki.site, here("wiki/configmap/settings"), PlainReporter())
+    assert raised.value.hint.endswith(f"--point {good}")
+    result = undo(wiki, "wiki/configmap/settings")
+    assert [change.description for change in result.changes] == ["create ConfigMap wiki/settings"]
+    assert result.report
+    assert (result.revert, result.report.notes, wiki.api.get(SETTINGS)["data"]) == ("", (), {"theme": "light"})
+    assert undo(wiki, "wiki/configmap/settings").report is None
+    wiki.back_up("manifests")
+
+
+def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki) -> None:
+    starts, other = len(wiki.starts), wiki.page.with_name("b.png")
+    wiki.page.rename(other)
+    wiki.back_up(*CLUSTER_KINDS)
+    other.write_text("newer")
+    assert undo(wiki, "wiki/pages:uploads/a.png").revert == ""
+    assert (wiki.page.read_text(), other.read_text(), len(wiki.starts)) == ("good", "newer", starts)
+    wiki.page.write_text("edited")
+    revert(wiki, undo(wiki, "wiki/pages:uploads/a.png"))
+    assert wiki.page.read_text() == "edited"
+    wiki.page.write_text("good")
+    other.unlink()
+    wiki.back_up(*CLUSTER_KINDS)
+
+
+def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
+    spec = wiki.api.get(WEB)["spec"]
+    wiki.write("oops")
+    wiki.plane.kubectl(
+        "-n", "wiki", "patch", "configmap", "settings", "-p", '{"data": {"theme": "dark", "debug": "1"}}'
+    )
+    result = undo(wiki, "wiki")
+    wiki.wait_for_pods()
+    assert (wiki.read(), wiki.api.get(SETTINGS)["data"]) == (["good"] * 3, {"theme": "light"})
+    assert [change.description.split()[0] for change in result.changes] == [
+        "stop",
+        "revert",
+        "replace",
+        "overwrite",
+        "replace",
+    ]
+    revert(wiki, result)
+    wiki.wait_for_pods()
+    assert (wiki.read(), wiki.api.get(SETTINGS)["data"]) == (["oops"] * 3, {"theme": "dark", "debug": "1"})
+    assert (wiki.starts[-1], wiki.api.get(WEB)["spec"]) == (("oops", "oops"), spec)
+    assert "drkit" not in str(wiki.api.get(WEB))
+    wiki.write("good")
+    undo(wiki, "wiki/configmaps")
+
+
+def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) -> None:
+    for pattern, content in {"a.png": "good", "wiki/ConfigMap/settings": "theme: light"}.items():
+        (item,) = find_items(wiki.site, pattern, PlainReporter()).items
+        (directory,) = extract(wiki.site, here(item.name), tmp_path, PlainReporter()).files
+        (file,) = filter(Path.is_file, directory.rglob("*"))
+        assert content in file.read_text()
+    assert "theme" in format_item(wiki.site, "latest", "wiki/configmap/settings", PlainReporter()).text
+    assert len(list_files(wiki.site, "latest", "wiki/pages:uploads/a.png", ".", PlainReporter()).files) == 1
+
+
+def test_restore_overwrites_nothing_and_offers_no_resume(wiki: LiveWiki) -> None:
+    (refusal,) = preview_restore(wiki.site, here("database/articles"), PlainReporter()).refusals
+    assert "drkit undo" in refusal.hint
+    wiki.page.write_text("newer")
+    for request in (here("volumes/wiki"), here()):
+        with pytest.raises(TargetNotEmpty) as raised:
+            restore(wiki.site, request, lambda _: None, PlainReporter())
+        assert "--resume" not in raised.value.hint
+    wiki.write("good")
+
+
+def test_nothing_is_overwritten_unless_it_was_saved(wiki: LiveWiki) -> None:
+    wiki.write("oops")
+    wiki.sqlite.write_text("no database")
+    with pytest.raises(PreflightFailed, match="cannot save the current state"):
+        undo(wiki, "wiki")
+    assert (wiki.page.read_text(), wiki.query()) == ("oops", "oops")
+    undo(wiki, "wiki", no_save=True)
+    assert wiki.read() == ["good"] * 3
+
+
+def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
+    wiki.write("newer")
+    undo(wiki, "database/articles", new_name="staging")
+    assert (wiki.query(), wiki.query("staging")) == ("newer", "good")
+    for name in ("wiki", "database/articles"):
+        with pytest.raises(UsageError, match="--as"):
+            undo(wiki, name, new_name="articles")
+    wiki.write("good")
+
+
+@pytest.mark.parametrize("case", ["restore", "terminating", "backed up since"])
+def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsys: pytest.CaptureFixture[str]) -> None:
+    wiki.wait_for_pods()
+    point = wiki.back_up(*CLUSTER_KINDS)
+    wiki.api.delete(WIKI)
+    wiki.starts.clear()
+    if case == "restore":
+        assert restore(wiki.site, here("wiki"), lambda _: None, PlainReporter()).partial == ()
+    elif case == "terminating":
+        wiki.api.patch(SETTINGS, {"metadata": {"finalizers": ["example.org/slow"]}})
+        undo_run.undo(wiki.site, here("wiki", is_undo=True, point=point[-6:]), lambda _: None, _Unblocking(wiki))
+        assert "namespace wiki is being deleted" in capsys.readouterr().err
+    else:
+        wiki.back_up("manifests")
+        until(lambda: get_if_exists(wiki.api, WIKI) is None)
+        wiki.back_up(*CLUSTER_KINDS)
+        result = undo(wiki, "wiki")
+        assert result.report
+        assert (result.revert, result.report.differing_objects) == ("", 0), result.report.warnings
+    wiki.wait_for_pods()
+    assert (wiki.starts, wiki.read()) == ([("good", "good")], ["good"] * 3)
+    assert wiki.api.get(f"{CNPG}/clusters/db")["spec"]["bootstrap"] == BOOTSTRAP
+    assert wiki.api.get(f"{CNPG}/poolers/pool")["spec"]["instances"] == 1
+    assert "drkit" not in str([wiki.api.get(WEB), wiki.api.get(f"{CNPG}/clusters/db")])
+
+
+class _Unblocking(PlainReporter):
+    """Lets the namespace go once drkit says that it waits."""
+
+    def __init__(self, wiki: LiveWiki) -> None:
+        super().__init__()
+        self._wiki = wiki
+
+    def note(self, message: str) -> None:
+        super().note(message)
+        if "is being deleted" in message:
+            self._wiki.api.patch(SETTINGS, {"metadata": {"finalizers": None}})

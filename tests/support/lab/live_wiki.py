@@ -1,0 +1,197 @@
+"""The namespace ``wiki`` on a real control plane, with a volume, an SQLite file and a CloudNativePG Cluster.
+
+A thread imitates the kubelet, the provisioner and the operator. Commands in pods run on this machine.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, get_if_exists
+from drkit.cluster.kube.client import HttpApi
+from drkit.common.config.loader import load_config
+from drkit.common.errors import KubeRefused
+from drkit.sources.kinds import discover_sources
+from drkit.steps.source_discovery import start_discovery
+from drkit.vault.points.signing import load_or_create_signer, load_verifier
+from drkit.vault.site import Site
+from drkit_lab.postgres import LabPostgres
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.lab.planes import Plane, plane
+from tests.support.postgres.dump_routes import start_server
+from tests.support.vault.engines import run_backup
+from tests.support.vault.memory_vault import MemoryVault
+from tests.support.waiting import until
+
+WIKI = "/api/v1/namespaces/wiki"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/wiki/deployments"
+CNPG = "/apis/postgresql.cnpg.io/v1/namespaces/wiki"
+BOOTSTRAP = {"initdb": {"database": "articles", "owner": "postgres"}}
+
+
+def _object(version: str, kind: str, name: str, **body: Any) -> Object:
+    return {"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": "wiki"}, **body}
+
+
+def _definition(kind: str) -> Object:
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    plural, group = f"{kind.lower()}s", "postgresql.cnpg.io"
+    version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
+    spec = {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": [version]}
+    return _object("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.{group}", spec=spec)
+
+
+def _workload(name: str, claim: str, mount: Path, **container: Any) -> list[Object]:
+    mounts = [{"name": "data", "mountPath": str(mount)}]
+    pod = {
+        "containers": [{"name": name, "image": name, "volumeMounts": mounts, **container}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
+    }
+    template = {"metadata": {"labels": {"app": name}}, "spec": pod}
+    spec = {"replicas": 1, "selector": {"matchLabels": {"app": name}}, "template": template}
+    request = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    return [
+        _object("apps/v1", "Deployment", name, spec=spec),
+        _object("v1", "PersistentVolumeClaim", claim, spec=request),
+    ]
+
+
+class LiveWiki:
+    """``starts`` has the data that each pod of ``web`` found when it was started."""
+
+    def __init__(self, directory: Path, cluster: Plane, postgres: LabPostgres) -> None:
+        self.directory, self.plane, self.api, self.postgres = directory, cluster, cluster.api, postgres
+        self.page, self.sqlite = directory / "pages/uploads/a.png", directory / "notes/app.db"
+        self.starts: list[tuple[object, object]] = []
+        self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
+        settings = {
+            "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
+            "vaults": {name: {"url": name, "passphrase": {"env": "UNUSED"}} for name in self.vaults},
+            "volumes": [{"claim": "wiki/pages"}],
+            "shrinkage": {"ignore": ["manifests:core/configmaps"]},
+            "command_sources": [{"workload": "wiki/notes", "preset": "sqlite", "path": str(self.sqlite)}],
+        }
+        (file := directory / "drkit.yaml").write_text(json.dumps(settings))
+        config = load_config(file)
+        load_or_create_signer(config, may_create=True)
+        self.site = Site(config, cast("Any", self.vaults), load_verifier(config), file)
+
+    def deploy(self) -> None:
+        self.plane.make(
+            [
+                _object("v1", "Namespace", "wiki"),
+                _object("v1", "ConfigMap", "settings", data={"theme": "light"}),
+                _object("postgresql.cnpg.io/v1", "Cluster", "db", spec={"instances": 1, "bootstrap": BOOTSTRAP}),
+                _object("postgresql.cnpg.io/v1", "Pooler", "pool", spec={"instances": 1, "cluster": {"name": "db"}}),
+                *_workload("web", "pages", Path("/pages"), env=[{"name": "HOST", "value": "pool"}]),
+                *_workload("notes", "notes", self.sqlite.parent),
+            ]
+        )
+        self.wait_for_pods()
+        self.page.parent.mkdir()
+        self.write("good")
+
+    def wait_for_pods(self) -> None:
+        until(lambda: [pod["status"]["phase"] for pod in self.plane.objects(f"{WIKI}/pods")] == ["Running"] * 3)
+
+    def write(self, text: str) -> None:
+        """Write the same text to the file and both databases."""
+        script = f"drop table if exists note; create table note as select '{text}' as body"
+        self.page.write_text(text)
+        with closing(sqlite3.connect(self.sqlite)) as sqlite, self.postgres.dsn("articles").connect() as session:
+            sqlite.executescript(script)
+            session.execute(script)
+
+    def read(self) -> list[object]:
+        with closing(sqlite3.connect(self.sqlite)) as sqlite:
+            return [self.page.read_text(), self.query(), sqlite.execute("select * from note").fetchone()[0]]
+
+    def query(self, database: str = "articles") -> object:
+        with self.postgres.dsn(database).connect() as session:
+            has_table = session.execute("select to_regclass('note')").fetchall()[0][0]
+            return has_table and session.execute("table note").fetchall()[0][0]
+
+    def back_up(self, *kinds: str) -> str:
+        sources = [source for source in discover_sources(start_discovery(self.site.config)) if source.kind in kinds]
+        return run_backup(self.site.config, self.vaults, sources).descriptor.id
+
+    def reconcile(self, stop: threading.Event) -> None:
+        while not stop.wait(0.2):
+            with suppress(KubeRefused):
+                pods = self.plane.objects(f"{WIKI}/pods")
+                for claim in self.plane.objects(f"{WIKI}/persistentvolumeclaims"):
+                    self._provision(claim)
+                if (cluster := get_if_exists(self.api, f"{CNPG}/clusters/db")) and "status" not in cluster:
+                    self._create_instance()
+                for pod in pods:
+                    if pod["status"]["phase"] == "Pending":
+                        self._start(pod)
+
+    def _provision(self, claim: Object) -> None:
+        uid, path = claim["metadata"]["uid"], self.directory / fields.name(claim)
+        if claim["status"]["phase"] != "Pending" or get_if_exists(self.api, f"/api/v1/persistentvolumes/{uid}"):
+            return
+        shutil.rmtree(path, ignore_errors=True)
+        path.mkdir()
+        spec = {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"},
+            "hostPath": {"path": str(path)},
+            "claimRef": {"namespace": "wiki", "name": path.name, "uid": uid},
+        }
+        self.api.create("/api/v1/persistentvolumes", {"metadata": {"name": uid}, "spec": spec})
+
+    def _create_instance(self) -> None:
+        with self.postgres.dsn("postgres").connect() as session:
+            session.execute("drop database if exists articles with (force)")
+            session.execute("create database articles")
+        uid = self.api.get(f"{CNPG}/clusters/db")["metadata"]["uid"]
+        owner = {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster", "name": "db", "uid": uid, "controller": True}
+        metadata = {"name": "db-1", "labels": {"cnpg.io/cluster": "db"}, "ownerReferences": [owner]}
+        self.api.create(
+            f"{WIKI}/pods", {"metadata": metadata, "spec": {"containers": [{"name": "postgres", "image": "x"}]}}
+        )
+        status = {"currentPrimary": "db-1", "targetPrimary": "db-1", "instanceNames": ["db-1"], "readyInstances": 1}
+        self.api.patch(f"{CNPG}/clusters/db/status", {"status": status})
+
+    def _start(self, pod: Object) -> None:
+        name = pod["spec"]["containers"][0]["name"]
+        if name == "web":
+            self.starts.append((self.page.exists() and self.page.read_text(), self.query()))
+        container = {"name": name, "ready": True, "containerID": "local://1", "state": {"running": {}}}
+        status = {
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "status": "True"}],
+            "containerStatuses": [container],
+        }
+        self.api.patch(f"{WIKI}/pods/{fields.name(pod)}/status", {"status": status})
+
+
+@contextmanager
+def live_wiki(directory: Path, lab_directory: Path) -> Iterator[LiveWiki]:
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        cluster, server = stack.enter_context(plane()), stack.enter_context(start_server(lab_directory))
+        patch.setattr(HttpApi, "execute", LocalPod(server.postgres, server.directory / "postgres").execute)
+        for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+            patch.setenv(variable, str(directory / variable))
+        status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
+        cluster.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
+        cluster.make([_definition("Cluster"), _definition("Pooler")])
+        cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
+        wiki, stop = LiveWiki(directory, cluster, server.postgres), threading.Event()
+        thread = threading.Thread(target=wiki.reconcile, args=(stop,))
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(stop.set)
+        wiki.deploy()
+        yield wiki

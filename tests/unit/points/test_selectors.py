@@ -1,0 +1,68 @@
+"""What a selector means, given the sources that have a backup."""
+
+import pytest
+
+from drkit.common.errors import UsageError
+from drkit.sources.selectors import expand_selector, resolve_selector
+from drkit.vault.points.selection import is_selected
+from tests.support.builders import source
+
+DOCFAST, STAGING = "database/postgres/main-db/docfast", "database/postgres/main-db/docfast_staging"
+WIKI = ["database/wiki/db/app", "database/wiki/db/wiki"]
+DATABASES = [DOCFAST, STAGING, *WIKI, "database/shop/db/app", "database/shop", "database/a b/{x}:1", "globals/shop"]
+VOLUMES = ["volumes/wiki/pages", "volumes/wiki/redis"]
+DUMPS = ["command/wiki/redis", "command/wiki/redis/second"]
+SOURCES = ["manifests", *DATABASES, *VOLUMES, "volumes/wiki2/wiki", *DUMPS]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *((name, [name]) for name in SOURCES),
+        *((text, [DOCFAST]) for text in ("database/main-db/docfast", "database/docfast", "databases/docfast")),
+        *((text, DATABASES) for text in ("database", "databases")),
+        *((text, []) for text in ("database/fast", "database/main-db", "docfast", "volumes/pages", "volumes/wik")),
+        *((text, [*WIKI, *VOLUMES, *DUMPS]) for text in ("wiki", "wiki/", "namespace/wiki")),
+        ("postgres/main-db", [DOCFAST, STAGING]),
+        ("database/wiki/", WIKI),
+        ("database/{x}:1", ["database/a b/{x}:1"]),
+        ("globals", ["globals/shop"]),
+        ("volumes/wiki", VOLUMES),
+        ("shop", ["database/shop/db/app"]),
+    ],
+)
+def test_selected_sources(text: str, expected: list[str]) -> None:
+    resolved = resolve_selector(text, SOURCES)
+    assert [name for name in SOURCES if is_selected(source(name), [resolved.name, *resolved.implied])] == expected
+    assert resolve_selector(resolved.name, SOURCES).name == resolved.name
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "item"),
+    [
+        ("wiki", "manifests/wiki", ""),
+        ("namespace/database", "manifests/database", ""),
+        ("wiki/deployment/web", "manifests/wiki/deployment/web", ""),
+        ("wiki/Role/system:reader", "manifests/wiki/Role/system:reader", ""),
+        ("manifests/-/ClusterRole/a:b", "manifests/-/ClusterRole/a:b", ""),
+        ("wiki/pages:uploads/12:00.png", "volumes/wiki/pages", "uploads/12:00.png"),
+        ("wiki/redis:dump.rdb", "volumes/wiki/redis", "dump.rdb"),
+        ("database/docfast:public.orders", DOCFAST, "public.orders"),
+    ],
+)
+def test_selected_items(text: str, name: str, item: str) -> None:
+    resolved = resolve_selector(text, SOURCES)
+    assert (resolved.name, resolved.item) == (name, item)
+
+
+@pytest.mark.parametrize("text", ["database/app", "database/wiki", "wiki/redis"])
+def test_ambiguous_name_is_refused_with_names_that_work(text: str) -> None:
+    with pytest.raises(UsageError, match="is ambiguous") as raised:
+        resolve_selector(text, SOURCES)
+    first, second = raised.value.hint.removeprefix("name one of: ").split(", ")
+    assert {*expand_selector(first, SOURCES), *expand_selector(second, SOURCES)} <= set(SOURCES)
+
+
+def test_empty_file_name_does_not_select_the_volume() -> None:
+    with pytest.raises(UsageError, match="after the colon"):
+        resolve_selector("wiki/pages:", SOURCES)
