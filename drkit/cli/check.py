@@ -15,6 +15,7 @@ from drkit.cli.common import (
     is_verbose,
     print_line,
     print_lines,
+    reporter,
     show_json,
 )
 from drkit.common.redaction import mask
@@ -38,7 +39,7 @@ def check(
     accept_host_key: Annotated[
         str,
         typer.Option(
-            "--accept-host-key", metavar="SHA256:…", help="Pin the vault's host key that has this fingerprint."
+            "--accept-host-key", metavar="SHA256:…", help="First pin the vault's host key that has this fingerprint."
         ),
     ] = "",
     targets: Annotated[
@@ -58,12 +59,8 @@ def check(
 
     config, file = read_own_config(config_file)
     if accept_host_key:
-        accepted = accept_vault_host_keys(config, accept_host_key)
-        if as_json:
-            show_json({"accepted": accepted})
-        else:
-            print("\n".join(f"pinned {line}" for line in accepted))
-        return
+        for line in dict.fromkeys(accept_vault_host_keys(config, accept_host_key)):
+            reporter().note(f"pinned {line}")
     report = run_target_checks(config) if targets else run_all_checks(config, file)
     if as_json:
         show_json(report)

@@ -11,8 +11,9 @@ import typer
 from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, show_json
 from drkit.common.errors import UsageError
 
-_TO_HELP = "Configuration file to write."
+_TO_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
+_SPARE_HELP = "An existing host for a rebuild outside Hetzner. Repeat it for each node, servers first."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 
 
@@ -23,9 +24,7 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def init(
-    to: Annotated[Path, typer.Option("--to", "--config", callback=repeat_config_in_hints, help=_TO_HELP)] = Path(
-        "drkit.yaml"
-    ),
+    to: Annotated[Path | None, typer.Option("--to", "--config", callback=repeat_config_in_hints, help=_TO_HELP)] = None,
     name: Annotated[str, typer.Option(help="Name in recovery points. Default: k3s, or the database's.")] = "",
     database: Annotated[str, typer.Option(metavar="NAME", help=_DATABASE_HELP)] = "",
     kubeconfig: Annotated[Path | None, typer.Option(help=_KUBECONFIG_HELP)] = None,
@@ -34,7 +33,14 @@ def init(
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
-    make_passphrase: Annotated[bool, typer.Option("--make-passphrase", help="Create passphrases and keys.")] = False,
+    accept_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
+    upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
+    offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
+    spare: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help=_SPARE_HELP)] = None,
+    dns_command: Annotated[str, typer.Option(metavar="PROGRAM", help="Sets a DNS record: NAME TYPE VALUE….")] = "",
+    manual_traffic: Annotated[bool, typer.Option("--manual-traffic", help="You move the traffic yourself.")] = False,
+    external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
+    config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
     schema: Annotated[bool, typer.Option("--schema", help="Only print the JSON schema of drkit.yaml.")] = False,
@@ -42,11 +48,13 @@ def init(
 ) -> None:
     """Set up backups of a cluster or of one PostgreSQL database.
 
-    Looks for nodes, databases, health URLs and the Hetzner project, and writes a commented drkit.yaml. On a terminal,
-    asks for what is missing and offers the first backup.
+    Writes drkit.yaml, backs up, tests a restore, exports the keys, sends a test message, installs the schedule, and
+    shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
+    $PING_URL (a dead man's switch) in files; on a terminal, asks for them.
     """
-    from drkit.cli.init_dialog import InitRequest, run_init
+    from drkit.cli.init_dialog import InitRequest, default_config, run_init
     from drkit.common.config.model import config_schema
+    from drkit.setup.complete_config import SetupChoices
     from drkit.setup.discover import InitOptions, SshLogin
 
     if schema:
@@ -55,10 +63,19 @@ def init(
     _check_database_option(database, kubeconfig)
     login = SshLogin(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
     request = InitRequest(
-        to=to,
+        to=to or default_config(),
         options=InitOptions(name, kubeconfig, login, vault),
         database=database,
-        make_passphrase=make_passphrase,
+        choices=SetupChoices(
+            offsite=offsite,
+            external_schedule=external,
+            spares=tuple(spare or ()),
+            dns_command=dns_command,
+            manual_traffic=manual_traffic,
+        ),
+        host_key=accept_host_key,
+        upload_keys=upload_keys,
+        config_only=config_only,
         force=force,
         as_json=as_json,
         no_input=no_input,

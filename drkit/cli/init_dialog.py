@@ -1,37 +1,47 @@
-"""The dialog of ``drkit init``: show what was found, ask for the rest, and offer the first backup."""
+"""The dialog of ``drkit init``: show what was found, ask for the rest, and end with the status."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import psycopg
 import typer
 from psycopg.conninfo import make_conninfo
 
-from drkit.backup.backup_run import BackupRequest, backup
-from drkit.cli.backup import print_backup
-from drkit.cli.common import confirm_by_name, print_line, print_lines, print_notice, reporter, show_json
-from drkit.cli.verify import verify
+from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.sql.connection import Dsn, parse_dsn
+from drkit.common.config.loader import config_candidates, find_config, load_config, user_config_directory
+from drkit.common.config.sections import DsnDatabase
 from drkit.common.config.setup_names import find_name_owner
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
+from drkit.common.findings import Finding, Severity
 from drkit.common.redaction import register_secret
-from drkit.common.text_format import printable
+from drkit.common.text_format import printable, printable_message
+from drkit.service.monitor.deliveries import backup_switches
+from drkit.service.monitor.status_report import render_status_text
+from drkit.service.read_status import read_status
 from drkit.setup import config_file
+from drkit.setup.checks.hetzner_checks import probe_token
+from drkit.setup.complete_config import SetupChoices, relocate_vaults
 from drkit.setup.discover import (
-    AUTHORIZED_KEYS_FILE,
+    PLACEHOLDER_VAULT_URL,
+    TOKEN_VARIABLE,
     DiscoveredCluster,
     InitOptions,
     discover_cluster,
 )
+from drkit.setup.protect import SOURCES, complete_config, protect
+from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
 from drkit.vault.borg import require_creatable
-from drkit.vault.site import open_site
+from drkit.vault.site import open_site, read_own_config
 
 _DSN_VARIABLE = "DATABASE_URL"
 _NAME = re.compile(r"\w[\w.-]{0,62}")
@@ -45,7 +55,10 @@ class InitRequest:
     to: Path
     options: InitOptions
     database: str
-    make_passphrase: bool
+    choices: SetupChoices = field(default_factory=SetupChoices)
+    host_key: str = ""
+    upload_keys: bool = False
+    config_only: bool = False
     force: bool
     as_json: bool
     no_input: bool
@@ -54,12 +67,49 @@ class InitRequest:
     def interactive(self) -> bool:
         return not (self.as_json or self.no_input) and sys.stdin.isatty() and sys.stdout.isatty()
 
+    def ask(self, question: str, *, default: bool = True) -> bool:
+        return typer.confirm(printable(question), default=default) if self.interactive else default
+
+
+def default_config() -> Path:
+    """Return the configuration that other commands use, or where they would find a new one from any directory."""
+    return find_config(None) if any(map(Path.is_file, config_candidates())) else user_config_directory() / "drkit.yaml"
+
 
 def run_init(request: InitRequest) -> None:
-    """Write the configuration and its credentials, and offer the first backup on a terminal."""
-    if not request.force and request.to.exists():
-        raise config_file.file_exists_error(request.to)
-    options = replace(request.options, vault=parse_vault_location(request.options.vault))
+    """Create or complete a setup, and show its status. Exit with 3 if a part has failed."""
+    file, location = request.to.resolve(), parse_vault_location(request.options.vault)
+    request = replace(request, options=replace(request.options, vault=location))
+    document: dict[str, object] = {}
+    if request.force or not request.to.exists():
+        result = _create_setup(request)
+        document = dict(result)
+        if next_step := _find_next_step(request, result.found):
+            if request.as_json:
+                show_json(result)
+            else:
+                print_line(f"next: {next_step}")
+            return
+    else:
+        _require_same_setup(request)
+        for message in relocate_vaults(file, location) if location else ():
+            reporter().note(message)
+    steps = _show_steps(request, complete_config(file, _read_choices(request), request.ask))
+    connect_vaults(file, request.host_key, partial(request.ask, default=False), upload=request.upload_keys)
+    with reporter() as progress:
+        done = list(protect(file, progress, has_new_sources=any(step.subject == SOURCES for step in steps)))
+    steps += _show_steps(request, done)
+    status, _ = read_status(open_site(file), reporter())
+    if request.as_json:
+        show_json(document | {"steps": steps, "status": status})
+    else:
+        print_lines(["", *render_status_text(status, brief=True)])
+    if any(step.is_failure for step in steps):
+        raise typer.Exit(3)
+
+
+def _create_setup(request: InitRequest) -> SetupResult:
+    options = request.options
     if request.database:
         discovery = DiscoveredCluster(name=options.name, vault=options.vault, database=request.database)
     else:
@@ -70,14 +120,80 @@ def run_init(request: InitRequest) -> None:
     if not request.as_json:
         _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
     discovery = _choose_name_and_vault(request, discovery)
-    make_credentials = request.make_passphrase or request.interactive or bool(discovery.database)
-    result = write_setup(
-        SetupRequest(to=request.to, found=discovery, dsn=dsn, make_credentials=make_credentials, force=request.force)
+    token = options.environment.get(TOKEN_VARIABLE, "")
+    if discovery.project:
+        probe_token(token, TOKEN_VARIABLE, needs_write=True)
+    result = write_setup(SetupRequest(to=request.to, found=discovery, dsn=dsn, token=token, force=request.force))
+    if not request.as_json:
+        print_line(
+            f"written: {request.to}, and beside it: {', '.join(path.name for path in result.created) or 'no new key'}"
+        )
+    return result
+
+
+def _find_next_step(request: InitRequest, found: DiscoveredCluster) -> str:
+    """Return what the user has to do before a new setup can take a backup."""
+    if not (found.database or found.machines):
+        return "drkit init --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
+    if not found.vault:
+        return "drkit init --vault ssh://USER@HOST:PORT/./DIR"
+    return "review the file, then run: drkit init" if request.config_only else ""
+
+
+def _require_same_setup(request: InitRequest) -> None:
+    """Refuse options that describe another setup, and a file that is only a template."""
+    config, options = read_own_config(request.to)[0], request.options
+    databases = [entry.name for entry in config.databases if isinstance(entry, DsnDatabase)]
+    given = (
+        (options.name, config.cluster.name),
+        (options.kubeconfig and options.kubeconfig.absolute(), config.cluster.kubeconfig),
+        *((getattr(options.login, key), getattr(config.cluster.ssh, key)) for key in ("key", "known_hosts", "port")),
     )
-    if request.as_json:
-        show_json(result)
-    else:
-        _finish(request, result)
+    differs = any(new and new != old for new, old in given) or request.database not in {"", *databases}
+    if differs or request.config_only or not (config.cluster.is_configured or databases):
+        raise config_file.file_exists_error(request.to)
+    if not options.vault and any(vault.url.startswith(PLACEHOLDER_VAULT_URL) for vault in config.vaults.values()):
+        raise UsageError(f"{request.to} has no place for backups yet", "add --vault ssh://USER@HOST:PORT/./DIR")
+
+
+def _read_choices(request: InitRequest) -> SetupChoices:
+    """Take each secret from its variable, or ask for it if the configuration has none."""
+    config = load_config(request.to)
+
+    def read(variable: str, question: str, *, needed: bool) -> str:
+        value = request.options.environment.get(variable, "")
+        if not value and needed and request.interactive:
+            print_line(question)
+            value = typer.prompt(
+                f"{variable} (not shown; empty to skip)", default="", show_default=False, hide_input=True
+            )
+        return value.strip()
+
+    needs_target = config.cluster.is_configured and not (config.rebuild_targets or request.choices.spares)
+    return replace(
+        request.choices,
+        token=read(TOKEN_VARIABLE, "A rebuild at Hetzner needs a Read & Write token.", needed=needs_target),
+        notify_url=read(
+            "NOTIFY_URL", "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC.", needed=not config.notify.urls
+        ),
+        ping_url=read(
+            "PING_URL",
+            "A service such as healthchecks.io tells you if backups stop.",
+            needed=not backup_switches(config),
+        ),
+    )
+
+
+def _show_steps(request: InitRequest, steps: Iterable[Finding]) -> list[Finding]:
+    shown = []
+    for step in steps:
+        shown.append(step)
+        if not request.as_json:
+            label = "" if step.severity is Severity.OK else f"{step.severity}: {step.subject}: "
+            print_lines(
+                map(printable_message, [label + step.message, *([f"    hint: {step.hint}"] if step.hint else [])])
+            )
+    return shown
 
 
 def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
@@ -175,31 +291,6 @@ def _ask_for_name(default: str, config: Path) -> str:
         else:
             return name
         name = typer.prompt("Another name").strip()
-
-
-def _finish(request: InitRequest, result: SetupResult) -> None:
-    discovery, credentials = result.found, [*result.created, *result.existing]
-    print_lines(f"{'created' if path in result.created else 'kept'}: {path}" for path in credentials)
-    print_lines([f"written: {request.to}"])
-    if credentials:
-        print_line("copy each *.passphrase file to a safe place: no backup opens without it")
-    keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
-    if keys in credentials:
-        print_lines([f"add the lines of {keys} to .ssh/authorized_keys on the vault's host"])
-    if not discovery.database and not discovery.kubeconfig:
-        print_line("for one PostgreSQL database instead: drkit init --force --database NAME")
-    if keys in credentials or not credentials or not (discovery.database or discovery.machines):
-        print_line("next: review the file, then run: drkit check")
-    elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
-        site = open_site(request.to, claim_name=True)
-        with reporter() as progress:
-            report = backup(site, BackupRequest(), confirm_by_name(site, ""), progress)
-        print_backup(report, site.config.cluster.name)
-        if report.has_failures:
-            raise typer.Exit(3)
-        verify(deep=True, config_file=request.to)
-    else:
-        print_line("next: drkit backup")
 
 
 def _print_discovery(discovery: DiscoveredCluster) -> None:

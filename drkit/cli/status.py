@@ -139,7 +139,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
 
 @handle_errors
 def notify(
-    test: Annotated[bool, typer.Option("--test", help="Send a test message.")] = False,
+    test: Annotated[bool, typer.Option("--test", help="Send a test message, and ping the dead man's switch.")] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:

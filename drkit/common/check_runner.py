@@ -17,6 +17,7 @@ from drkit.common.progress import unexpected_error
 DEFAULT_TIMEOUT = 60.0
 
 _MAX_CONCURRENT = 12
+_TIMEOUT_HINT = "check the host, the network connection and this machine's load, then try again"
 
 
 _logger = logging.getLogger(__name__)
@@ -72,8 +73,9 @@ class RunningCheck:
         if self.result is not None:
             return self.result
         message = f"no answer within {self.check.timeout:.0f} s"
-        hint = "check the host and the network connection, then try again"
-        return _name_finding(self.check, Finding(message=message, hint=hint, exit_code=self.check.timeout_exit_code))
+        return _name_finding(
+            self.check, Finding(message=message, hint=_TIMEOUT_HINT, exit_code=self.check.timeout_exit_code)
+        )
 
 
 class CheckRunner:
@@ -110,7 +112,10 @@ def run_check(check: CheckSpec) -> Finding:
         result = check.action()
     except DrkitError as error:
         result = Finding.from_error(error)
-    except (process.DeadlineExceeded, OSError) as error:
+    except process.DeadlineExceeded as error:
+        _logger.info("%s", error)  # it names a helper program, which means nothing to the user
+        result = Finding(message="no answer in time", hint=_TIMEOUT_HINT, exit_code=check.timeout_exit_code)
+    except OSError as error:
         result = Finding.from_error(DrkitError(str(error)))
     except Exception as error:  # noqa: BLE001 - the thread would end without a result
         _logger.info("%s", traceback.format_exc().rstrip())

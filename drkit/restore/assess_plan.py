@@ -7,17 +7,22 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from drkit.common.config.model import Config
+from drkit.common.config.sections import NEW_CLUSTER
 from drkit.common.errors import DrkitError, LossNotAccepted, NoSuchPoint, PreflightFailed, VaultLocked
 from drkit.common.findings import Finding, Severity
 from drkit.providers.factory import create_provider
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_first_plan
 from drkit.restore.previous_restores import find_conflicting, read_previous
+from drkit.restore.traffic_cutover import describe_unmoved_traffic
 from drkit.steps.executor import step_classes
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RestorePlan
 from drkit.steps.target_lock import running_restores
 from drkit.target.infrastructure import desired_resources
+
+NO_REBUILD = "no-rebuild"
+"""The code of a finding that rules out ``safe``, although backups work."""
 
 
 class _UnfinishedRestore(PreflightFailed):
@@ -30,6 +35,13 @@ class PlanAssessment:
 
     refusals: list[DrkitError] = field(default_factory=list)
     recoveries: list[str] = field(default_factory=list)
+    unmoved_traffic: str = ""
+    """Why a rebuild would not move the traffic."""
+
+    @property
+    def warnings(self) -> list[str]:
+        traffic = [f"the traffic will not move: {self.unmoved_traffic}"] if self.unmoved_traffic else []
+        return [*self.recoveries, *traffic]
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -60,13 +72,15 @@ def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False, 
         for step_class in step_classes(plan):
             with result.collecting():
                 context.sources.with_fallback(lambda: step_class.check(context), backups.warnings.append)  # noqa: B023 - called at once
+        if plan.mode.is_rebuild and not plan.request.is_rehearsal:
+            result.unmoved_traffic = describe_unmoved_traffic(context)
         if plan.machines:
             desired_resources(context)
     return result
 
 
 def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
-    """Return the further refusals that take the target's secrets, which a machine that only backs up may not have."""
+    """Return the further refusals that take the target's secrets."""
     result = PlanAssessment()
     with ExitStack() as stack, result.collecting():
         context = backups.context(plan, stack, restore_id="plan")
@@ -84,37 +98,52 @@ def assess_targets(backups: Backups) -> list[Finding]:
 
     A refusal is only a warning if the user can decide it on the spot, or if the backups are its cause, which have their
     own findings. So is that of a target without new servers while another one works: it may be meant for ``--only``.
+    Unless one target would rebuild the cluster and move its traffic, the reasons have the code ``NO_REBUILD``.
     """
-    targets = backups.config.targets if backups.catalog.points else {}
-    refusals = {name: _find_refusals(backups, name) for name in targets}
-    passing = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
-    blocked = {name for name, errors in refusals.items() if not all(isinstance(error, passing) for error in errors)}
-    findings = []
-    for name, errors in refusals.items():
-        subject = f"restore to {name}"
-        if not errors:
-            findings.append(Finding(severity=Severity.OK, subject=subject, message="the plan is ready"))
-            continue
-        is_failure = name in blocked and (targets[name].creates_servers or blocked == targets.keys())
-        findings.append(
-            Finding(
-                severity=Severity.ERROR if is_failure else Severity.WARNING,
-                subject=subject,
-                message=f"a {subject} would be refused: {'; '.join(error.message for error in errors)}".replace(
-                    "\n", "; "
-                ),
-                hint=f"see the choices: drkit restore --to {name} --plan",
-                exit_code=PreflightFailed.exit_code if is_failure else 0,
-            )
+    config = backups.config
+    targets = config.targets if backups.catalog.points else {}
+    needs_rebuild = config.cluster.is_configured and config.cluster.kubeconfig != "in-cluster"  # pods have no targets
+    rebuilds = config.rebuild_targets if needs_rebuild else []
+    results = {name: _assess_target(backups, name, probe=name in rebuilds) for name in targets}
+    blocked = {name for name, (_, is_blocked) in results.items() if is_blocked}
+    findings = {name: finding for name, (finding, _) in results.items()}
+    for name in blocked:
+        if targets[name].creates_servers or blocked == targets.keys():
+            findings[name] = findings[name].replace(severity=Severity.ERROR, exit_code=PreflightFailed.exit_code)
+    if needs_rebuild and not rebuilds:
+        findings[""] = Finding(
+            severity=Severity.WARNING,
+            code=NO_REBUILD,
+            subject="rebuild",
+            message=f"there is no target {NEW_CLUSTER}: the cluster could not be rebuilt",
+            hint="HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS",
         )
-    return findings
+    elif findings and all(findings[name].severity is not Severity.OK for name in rebuilds):
+        findings |= {name: findings[name].replace(code=NO_REBUILD) for name in rebuilds}
+    return list(findings.values())
 
 
-def _find_refusals(backups: Backups, target: str) -> list[DrkitError]:
-    try:
-        return assess_plan(backups, build_first_plan(backups, RestoreRequest(target=target))).refusals
-    except DrkitError as error:
-        return [error]
+def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding, bool]:
+    """Return the finding, and whether the configuration blocks the restore."""
+    assessment, probed = PlanAssessment(), []
+    with assessment.collecting():
+        plan = build_first_plan(backups, RestoreRequest(target=name))
+        assessment = assess_plan(backups, plan)
+        probed = probe_target(backups, plan) if probe else []
+    subject, severity = f"restore to {name}", Severity.WARNING
+    if errors := [*assessment.refusals, *probed]:
+        reasons = "; ".join(dict.fromkeys(error.message for error in errors)).replace("\n", "; ")
+        message, hint = f"a {subject} would be refused: {reasons}", f"drkit restore --to {name} --plan"
+        if any("HCLOUD_TOKEN" in error.hint for error in probed):
+            hint = "HCLOUD_TOKEN=… drkit init"
+    elif probe and assessment.unmoved_traffic and not backups.config.targets[name].manual_traffic:
+        message = f"a {subject} would not move the traffic: {assessment.unmoved_traffic}"
+        hint = "drkit init --dns-command PROGRAM  # or --manual-traffic"
+    else:
+        severity, message, hint = Severity.OK, "the plan is ready", ""
+    passing = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
+    is_blocked = not all(isinstance(error, passing) for error in assessment.refusals)
+    return Finding(severity=severity, subject=subject, message=message, hint=hint), is_blocked
 
 
 def _find_unfinished(config: Config, plan: RestorePlan) -> Iterator[PreflightFailed]:

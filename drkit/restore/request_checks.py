@@ -68,7 +68,7 @@ def get_target(config: Config, to: str) -> Target:
         servers = "" if config.cluster.token else f",\n    {example}"
         raise ConfigurationError(
             f"targets: there is no target {to} (configured: {configured})",
-            "add it under targets, as a database or as a cluster:\n"
+            f"add it under targets, as a database or as a cluster{servers and ' (for ARM, use cax11)'}:\n"
             f"  {to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}\n"
             f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}{servers}}}",
         )

@@ -89,7 +89,7 @@ def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> 
     assessment = assess_plan(backups, plan, resuming=resuming)
     errors = [*assessment.refusals, *(() if resuming else probe_target(backups, plan))]
     refusals = {error.message: Finding.from_error(error) for error in errors}
-    plan = plan.replace(warnings=(*plan.warnings, *plan.risks, *assessment.recoveries), risks=())
+    plan = plan.replace(warnings=(*plan.warnings, *plan.risks, *assessment.warnings), risks=())
     return PlanPreview(**dict(plan), refusals=tuple(refusals.values()))
 
 

@@ -46,6 +46,20 @@ def dns_steps(draft: PlanDraft) -> list[Step]:
     return [UpdateDns(names=names)] if names else []
 
 
+def describe_unmoved_traffic(context: RestoreContext) -> str:
+    """Return why clients would still go to the old cluster after a rebuild; empty if they would not."""
+    target = context.target
+    if target.creates_servers and context.plan.steps_of(MoveBalancer):
+        return ""
+    if not target.dns:
+        return "the target has no load balancer and no DNS names"
+    project = (context.topology.get("hetzner") or {}) if target.provider == HETZNER else {}
+    zones = tuple(f".{zone['name']}" for zone in project.get("zones", ()))
+    names = (name for name in target.dns if isinstance(name, str))
+    manual = [name for name in names if not f".{name.rstrip('.').lower()}".endswith(zones)]
+    return f"drkit knows no DNS zone and no command for {', '.join(manual)}" if manual else ""
+
+
 class MoveBalancer(CutoverStep):
     """Points the load balancer at the new machines. Fails if a port gets no healthy target."""
 

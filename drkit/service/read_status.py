@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 from drkit.backup import read_log, recoverability
@@ -18,7 +19,7 @@ from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
-from drkit.common.config.sections import WAL
+from drkit.common.config.sections import DATABASES, WAL
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
@@ -27,8 +28,10 @@ from drkit.drill import history
 from drkit.providers.hetzner import storage_box
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
+from drkit.restore.previous_restores import find_unadopted
 from drkit.restore.restore_report import RestoreReport
 from drkit.service.monitor.cluster_status import ClusterStatus
+from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import (
     DrillFacts,
@@ -40,7 +43,7 @@ from drkit.service.monitor.status_facts import (
 )
 from drkit.service.monitor.storage_location import find_onsite_vaults, is_on_same_disk_as_keys
 from drkit.service.schedule import job_records
-from drkit.sources.kinds import read_continuous_status
+from drkit.sources.kinds import has_no_databases, read_continuous_status
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, list_vaults, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
@@ -71,7 +74,9 @@ def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitErr
         gather_facts(config, site.vaults, site.verifier, recorded, listings, now),
         jobs=job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
-        escrow=read_escrow_facts(config, read_config_text(site.file)),
+        escrow=read_escrow_facts(config, site.file),
+        deliveries=tuple(assess_deliveries(config, now)),
+        unadopted=summary.restore_id if (summary := find_unadopted(config)) else "",
         targets=tuple(_assess_targets(site, listings, recorded, reporter)),
         continuous=read_continuous_status(site, reporter),
     )
@@ -81,7 +86,7 @@ def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitErr
 def _assess_targets(
     site: Site, listings: VaultListings, recorded: Mapping[str, RecordedArchives], reporter: Reporter
 ) -> list[Finding]:
-    if listings.unreachable or not site.config.targets:  # such a vault has its own finding
+    if listings.unreachable:  # such a vault has its own finding
         return []
     catalog = build_catalog(site.slug, listings.listings, site.verifier)
     catalog = explain_missing_archives(catalog, site.config.retention, recorded)
@@ -113,13 +118,14 @@ def gather_facts(
     trials = failed_trials(config.cluster.name).read()
     skipped = frozenset(source.source for source in status.sources if config.verify.skips_restore(source.source))
     verifications = [point.verified_except({*trials, *skipped}) for point in catalog.points]
+    reports = state.state_dir() / "reports"
     return StatusFacts(
         now=now,
         status=status,
         failed_trials=trials,
         restore_skipped=skipped,
         onsite_vaults=find_onsite_vaults(config, _newest_copies(catalog, status)),
-        unused_vaults=config.unused_vaults,
+        unused_vaults=config.unused_vaults | ({DATABASES} if newest and has_no_databases(config, newest) else set()),
         vaults=tuple(_with_storage_box(_vault_facts(name, config, responses, catalog, now), config) for name in vaults),
         points=tuple(
             PointFacts(
@@ -132,7 +138,8 @@ def gather_facts(
             for point, verified in zip(catalog.points, verifications, strict=True)
         ),
         drills=tuple(map(DrillFacts.of, history.newest_verdicts(config.cluster.name).values())),
-        restores=read_latest_restores(state.state_dir() / "reports", config.cluster.name),
+        restores=read_latest_restores(reports, config.cluster.name),
+        full_restores=read_latest_restores(reports, config.cluster.name, partial(measures_rto, config)),
         shrinkage=tuple(unaccepted_losses(catalog.points)),
         deep_verify_interval=recoverability.longest_interval(config.schedule.verify_deep.cron)
         if config.schedule.verify_deep
@@ -201,18 +208,27 @@ def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
     return replace(vault, storage_box=result[1] if result else None)
 
 
-def read_latest_restores(reports: Path, cluster: str) -> tuple[RestoreFacts, ...]:
+def measures_rto(config: Config, report: RestoreReport) -> bool:
+    """Return whether a restore has brought back everything: the cluster, or else all databases."""
+    return report.verified and not report.request.only and (report.mode.is_rebuild or not config.cluster.is_configured)
+
+
+def read_latest_restores(
+    reports: Path, cluster: str, accept: Callable[[RestoreReport], bool] = lambda _: True
+) -> tuple[RestoreFacts, ...]:
     """Return a cluster's newest restore to each target from the report directory, newest first."""
     newest: list[RestoreFacts | None] = []
     for directory in sorted(reports.glob("*/")):
-        parsed = (_read_restore_report(path, cluster) for path in sorted(directory.glob("*.json"), reverse=True))
+        parsed = (
+            _read_restore_report(path, cluster, accept) for path in sorted(directory.glob("*.json"), reverse=True)
+        )
         newest.append(next((restore for restore in parsed if restore is not None), None))
     return tuple(sorted((restore for restore in newest if restore), key=lambda restore: restore.started, reverse=True))
 
 
-def _read_restore_report(path: Path, cluster: str) -> RestoreFacts | None:
+def _read_restore_report(path: Path, cluster: str, accept: Callable[[RestoreReport], bool]) -> RestoreFacts | None:
     report = StateFile[RestoreReport | None](path, RestoreReport, default=None).read()
-    if report is None or report.cluster != cluster:
+    if report is None or report.cluster != cluster or not accept(report):
         return None
     return RestoreFacts(
         report.target,
@@ -227,7 +243,7 @@ def _read_restore_report(path: Path, cluster: str) -> RestoreFacts | None:
     )
 
 
-def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
+def read_escrow_facts(config: Config, file: Path) -> EscrowFacts | None:
     """Return the state of the last escrow bundle from the local record, without contacting a vault.
 
     ``drkit check`` also compares the Borg keys.
@@ -239,11 +255,20 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
         return None
     last = export_bundle.last_export(config.cluster.name).read()
     if last is None:
-        return EscrowFacts(None, has_recipients=bool(config.escrow.recipients))
+        return EscrowFacts(None)
     try:
-        newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
+        newer = export_bundle.outdated_items(last, collect_local_key_material(config, read_config_text(file)))
     except ConfigurationError as error:
         return EscrowFacts(last.created, error=error.message)
     local_file = last.file if is_on_same_disk_as_keys(config, Path(last.file)) else ""
     keys = tuple(name for name in newer if name != CONFIG)
-    return EscrowFacts(last.created, keys, last.missing, local_file, has_old_config=CONFIG in newer)
+    key = export_bundle.generated_key_path(config, file)
+    return EscrowFacts(
+        last.created,
+        keys,
+        last.missing,
+        local_file,
+        has_old_config=CONFIG in newer,
+        was_opened=last.opened is not None,
+        local_key=str(key) if key.exists() else "",
+    )

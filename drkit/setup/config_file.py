@@ -24,7 +24,7 @@ from drkit.setup.discover import (
     PASSPHRASE_FILE,
     PLACEHOLDER_VAULT_URL,
     SSH_KEY_FILE,
-    TOKEN_VARIABLE,
+    TOKEN_FILE,
     DiscoveredCluster,
     DiscoveredProject,
     ProbedUrl,
@@ -33,10 +33,11 @@ from drkit.setup.discover import (
 from drkit.vault.points.archive_names import slug
 
 SCHEMA_FILE = "drkit.schema.json"
+BACKUP_SCHEDULES = {"cluster": "0 3 * * *", "databases": "0 */6 * * *"}
 
 _MAX_NAME_LENGTH = 63
 _WIDTH, _COMMENT_COLUMN = 80, 24
-_TOKEN = f"{{env: {TOKEN_VARIABLE}}}"
+_TOKEN = f"{{file: {TOKEN_FILE}}}"
 
 _PLAIN_SCALAR = re.compile(r"[A-Za-z/~][A-Za-z0-9._/-]*")
 # YAML 1.1 or 1.2 reads these as booleans or null.
@@ -46,12 +47,9 @@ _ONE_BYTE, _TWO_BYTES = 0xFF, 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
 
 _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
-_CREDENTIALS_NOTE = (
-    "Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
-    " Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
-)
+_CREDENTIALS_NOTE = "Each vault has its own credentials. The escrow bundle is their copy."
 _AUTHORIZED_KEYS_NOTE = (
-    "Add the lines of vaults.authorized_keys to .ssh/authorized_keys on the Storage Box. They restrict each key to"
+    "Add the lines of vault-keys.pub to .ssh/authorized_keys on the Storage Box. They restrict each key to"
     " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
     " delete all backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
 )
@@ -68,7 +66,11 @@ def render_config(discovery: DiscoveredCluster) -> str:
         _vaults_section(discovery),
         _signing_section(),
         _databases_section(discovery),
-        *(() if discovery.database else (_health_section(discovery.health_urls), _drills_section(discovery))),
+        *(
+            ()
+            if discovery.database
+            else (_volumes_section(), _health_section(discovery.health_urls), _drills_section(discovery))
+        ),
         _escrow_section(),
         _notify_section(),
         _metrics_section(),
@@ -154,22 +156,22 @@ def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if remote:
         yield yaml_comment(_AUTHORIZED_KEYS_NOTE, 2)
     base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
-    cluster = _vault_settings(base, "cluster", "0 3 * * *")
+    cluster = _vault_settings(base, "cluster")
     if discovery.kubeconfig is not None or discovery.machines:
         yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", cluster, remote=remote)
     elif not discovery.database:
         yield _disabled("  cluster:", "needed once you set cluster.kubeconfig")
         yield from (f"#     {setting}" for setting in cluster)
-    yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases", "0 */6 * * *"), remote=remote)
+    yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases"), remote=remote)
 
 
-def _vault_settings(base: str, name: str, schedule: str) -> dict[str, str]:
+def _vault_settings(base: str, name: str) -> dict[str, str]:
     """Return each setting of a vault with its comment."""
     settings = {
         f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
         f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
         "keep: {daily: 7, weekly: 4}": "how many recovery points `drkit prune` keeps",
-        f'schedule: "{schedule}"': "backup times for `drkit schedule run`, in UTC",
+        f'schedule: "{BACKUP_SCHEDULES[name]}"': "backup times for `drkit schedule run`, in UTC",
     }
     if base.startswith("ssh://"):
         login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
@@ -209,6 +211,12 @@ def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
 def dsn_file(database: str) -> str:
     """Return the name of the file with a database's connection string."""
     return f"{slug(database)}.dsn"
+
+
+def _volumes_section() -> Iterator[str]:
+    yield "# `drkit init` adds new claims, and databases that run in pods."
+    yield _disabled("volumes: [{claim: wiki/pages}, {namespace: shop}]", "files")
+    yield _disabled("command_sources: [{workload: wiki/db, preset: mariadb}]", "dumps")
 
 
 def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
@@ -306,7 +314,7 @@ def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list
     yield _line(f"    servers: {_flow_list(servers)}", "control plane nodes")
     yield _line(f"    agents: {_flow_list(agents)}", "worker nodes")
     yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
-    yield _disabled(f"    dns: {_flow_list(project.zones)}", "DNS names to point at the new cluster as the last step")
+    yield _disabled(f"    dns: {_flow_list(project.dns)}", "DNS names to point at the new cluster as the last step")
 
 
 def yaml_scalar(text: object) -> str:
@@ -378,7 +386,12 @@ def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[P
         Each file, and whether it was created. Existing credentials are kept.
     """
     passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in vaults]
-    files = {path: make_passphrase(path) for path in passphrases}
+    return {path: make_passphrase(path) for path in passphrases} | make_vault_keys(directory, url, vaults)
+
+
+def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
+    """Create only the SSH keys; see ``make_credentials``."""
+    files: dict[Path, bool] = {}
     if not url.startswith("ssh://"):
         return files
     lines = []

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field, replace
+from fnmatch import fnmatchcase
 from itertools import repeat
 from pathlib import Path
 from typing import Any, TypeVar
@@ -44,7 +45,9 @@ T = TypeVar("T")
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
-AUTHORIZED_KEYS_FILE = "vaults.authorized_keys"
+AUTHORIZED_KEYS_FILE = "vault-keys.pub"
+"""ssh-copy-id requires this suffix."""
+TOKEN_FILE = "hcloud.token"  # noqa: S105 - a name
 PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
 
 _API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_seconds=10.0, attempts=1)
@@ -80,7 +83,7 @@ class ProbedUrl:
 
 @dataclass(frozen=True)
 class DiscoveredProject:
-    """The cluster's Hetzner Cloud resources and DNS zones. Missing or ambiguous values are empty."""
+    """The cluster's Hetzner Cloud resources. Missing or ambiguous values are empty."""
 
     server_type: str = ""
     location: str = ""
@@ -88,7 +91,8 @@ class DiscoveredProject:
     load_balancer: str = ""
     balancer_address: str = ""
     network: str = ""
-    zones: tuple[str, ...] = ()
+    dns: tuple[str, ...] = ()
+    """The names in the project's zones through which clients reach the cluster."""
 
 
 class DiscoveredCluster(Value):
@@ -322,10 +326,13 @@ def probe_url(url: str) -> ProbedUrl:
     return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")
 
 
-def match_project(resources: project.ProjectResources, machines: Sequence[NodeView]) -> DiscoveredProject | None:
+def match_project(
+    resources: project.ProjectResources, machines: Sequence[NodeView], hosts: Sequence[str] = ()
+) -> DiscoveredProject | None:
     """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
 
-    Servers are matched by name or public address. Malformed API fields count as missing.
+    Servers are matched by name or public address. Malformed API fields count as missing. ``hosts`` are those
+    of the Ingresses.
     """
     names, addresses = {node.name for node in machines}, {node.address for node in machines}
     servers = [
@@ -348,8 +355,25 @@ def match_project(resources: project.ProjectResources, machines: Sequence[NodeVi
         load_balancer=fields.text(balancer, "name"),
         balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
         network=fields.text(network, "name"),
-        zones=tuple(sorted(name for zone in resources.get("zones", []) if (name := fields.text(zone, "name")))),
+        dns=_find_dns_names(resources.get("zones", []), balancer, servers, hosts),
     )
+
+
+def _find_dns_names(zones: Iterable[Any], balancer: Any, servers: list[Any], hosts: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of the load balancer, and those of servers that an Ingress serves.
+
+    Any namespace can claim a host, so a name that points elsewhere is never included.
+    """
+    entry, *nodes = (fields.text(owner, "public_net", "ipv4", "ip") for owner in (balancer, *servers))
+    names = set()
+    for zone in zones:
+        for record_set in fields.items(zone, "rrsets"):
+            name = f"{fields.text(record_set, 'name')}.{fields.text(zone, 'name')}".removeprefix("@.")
+            values = {fields.text(record, "value") for record in fields.items(record_set, "records")}
+            is_served = any(fnmatchcase(host, name) for host in hosts)
+            if values and values <= {entry, *(nodes if is_served else ())}:
+                names.add(name)
+    return tuple(sorted(names))
 
 
 def _target_ids(balancer: Any) -> set[int]:

@@ -16,6 +16,7 @@ from drkit.common.values import Value
 from drkit.setup import config_file
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
+    TOKEN_FILE,
     DiscoveredCluster,
 )
 
@@ -28,7 +29,7 @@ class SetupRequest:
     found: DiscoveredCluster
     dsn: str = field(default="", repr=False)
     """The connection string, for one database without a cluster."""
-    make_credentials: bool
+    token: str = field(default="", repr=False)
     force: bool
     """Whether to overwrite an existing configuration and connection string."""
 
@@ -66,16 +67,14 @@ def write_setup(request: SetupRequest) -> SetupResult:
 def _write_credentials(request: SetupRequest) -> dict[Path, bool]:
     """Return each credential file, and whether it is new."""
     directory, found, files = request.to.parent, request.found, {}
-    if request.dsn:
-        path = directory / config_file.dsn_file(found.database)
-        if path.exists() and path.read_text(encoding="utf-8").strip() != request.dsn and not request.force:
+    if secret := request.token if found.project else request.dsn:
+        path = directory / (TOKEN_FILE if found.project else config_file.dsn_file(found.database))
+        if path.exists() and path.read_text(encoding="utf-8").strip() != secret and not request.force:
             raise config_file.file_exists_error(path)
-        state.write_durably(path, f"{request.dsn}\n")
+        state.write_durably(path, f"{secret}\n")
         files[path] = True
-    if request.make_credentials:
-        vaults = (DATABASES,) if found.database else SOURCE_GROUPS
-        files |= config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
-    return files
+    vaults = (DATABASES,) if found.database else SOURCE_GROUPS
+    return files | config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
 
 
 def parse_vault_location(text: str) -> str:

@@ -21,7 +21,7 @@ from drkit.steps.continuous_archive import ContinuousArchive, ContinuousStatus
 from drkit.steps.source import Details, Source, UnavailableSource, run_isolated
 from drkit.steps.source_discovery import DiscoveryCall
 from drkit.steps.source_kind import SourceKind
-from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.selection import ExpectedSources
 from drkit.vault.site import Site
 
@@ -125,3 +125,10 @@ def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousSt
     """Return the recovery periods and the lag of each continuously archived source, as of now."""
     now = SystemClock().now()
     return tuple(status for archive in continuous_archives(site, reporter) for status in archive.status(now))
+
+
+def has_no_databases(config: Config, point: Descriptor) -> bool:
+    """Return whether none is configured, and a complete export of the cluster's objects shows none to discover."""
+    exports = (Manifests.details.of(entry) for entry in point.sources if entry.kind == Manifests.name and entry.ok)
+    clusters = (export.kinds.get("postgresql.cnpg.io/clusters") for export in exports if export.kinds)
+    return not config.databases and any(kind is None or not kind.listed for kind in clusters)

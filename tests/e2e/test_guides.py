@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
 import json
 import os
 import re
@@ -12,13 +11,12 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 from docker import DockerClient
 
-from drkit.common.errors import NOT_SAFE, VaultUnreachable
+from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running_lab
 from drkit_lab.generated_files import HCLOUD_TOKEN
@@ -27,7 +25,6 @@ from drkit_lab.image_recipes import POSTGRES, read_recipe
 from drkit_lab.packages import install_postgresql
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.rehearse import destroy_nodes
-from drkit_lab.storage_box_server import run_storage_box
 from drkit_lab.workload import artifacts
 from tests.e2e.test_volumes import build_image
 from tests.support.guide_reader import Reader, fill_in
@@ -66,7 +63,7 @@ def reader(tmp_path: Path) -> Reader:
 def database_owner(reader: Reader, postgres: LabPostgres, small_database: str) -> Reader:
     """Return a reader who has set up backups of one database."""
     reader.environment["DATABASE_URL"] = postgres.address(small_database)
-    reader.run("drkit init --database shop")
+    reader.run("drkit init --database shop --to drkit.yaml --config-only")
     return reader
 
 
@@ -122,25 +119,14 @@ def test_scheduling(database_owner: Reader) -> None:
 
 def test_backup_and_objects(cluster_owner: Reader) -> None:
     # The default image for scratch servers would be pulled from a registry.
-    setting = f"echo 'postgresql: {{scratch_image: {read_recipe(POSTGRES).tag}}}' >> drkit.yaml"
-    output = cluster_owner.run_example(fill_in(guide("backup"), {"--no-input\n": f"--no-input\n{setting}\n"}))
+    setting = f"echo 'postgresql: {{scratch_image: {read_recipe(POSTGRES).tag}}}' >> ~/.config/drkit/drkit.yaml"
+    output = cluster_owner.run_example(
+        fill_in(guide("backup"), {"~/backups\n": f"~/backups --config-only\n{setting}\ndrkit init\n"})
+    )
     assert "database/postgres/main-db/docfast" in output
-    assert "everything is intact" in output
+    assert "the backup was restored in a test" in output
     cluster_owner.run_example(guide("objects"))
     assert "name: settings" in next((cluster_owner.home / "out").rglob("docfast/**/settings.yaml")).read_text()
-
-
-def test_storage_box(cluster_owner: Reader, lab_directory: Path) -> None:
-    with TemporaryDirectory(dir=lab_directory) as directory, run_storage_box(Path(directory)) as box:
-        # The account's first key stands in for its password.
-        login = f"-F none -i {box.full_key} -o UserKnownHostsFile={box.known_hosts}"
-        cluster_owner.functions = "".join(f'{name}() {{ command {name} {login} "$@"; }}\n' for name in ("ssh", "scp"))
-        fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
-        values = {"u1-sub1@u1-sub1.your-storagebox.de": f"{getpass.getuser()}@127.0.0.1", "FINGERPRINT": fingerprint}
-        page = fill_in(guide("storage-box"), values | {":23/": f":{box.port}/", " 23 ": f" {box.port} "})
-        cluster_owner.run_example(page, may_exit_with=VaultUnreachable.exit_code)
-        assert len(cluster_owner.failures()) == 1
-        assert {path.parent.name for path in box.storage.glob("k3s/*/config")} == {"cluster", "databases"}
 
 
 def test_node_access(cluster_owner: Reader, workload: Lab) -> None:

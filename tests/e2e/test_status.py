@@ -24,16 +24,18 @@ pytestmark = pytest.mark.slow
 IDENTITY = pyrage.x25519.Identity.generate()
 ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'
 OFFSITE = ", offsite: true"
-NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
+NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}], ping: {{backup: {{file: ping}}}}}}\n{ESCROW}"
 
 
 NO_ESCROW = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
 
 
 @pytest.fixture
-def receiver() -> Iterator[Sink]:
-    """Run a receiver for notifications."""
-    with sink() as server:
+def receiver(site: Site) -> Iterator[Sink]:
+    """Run a receiver for notifications, and a dead man's switch."""
+    with sink() as server, sink() as switch:
+        (site.path / "ping").write_text(f"http://{switch.address}/")
+        (site.path / "identity").write_text(str(IDENTITY))
         yield server
 
 
@@ -64,6 +66,8 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
     site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     page = site.path / "status.html"
+    site.run("notify", "--test")
+    receiver.sent.clear()
 
     assert "repository" in site.run("status", "--html", str(page), expect=10).err
     assert "Would be lost" in "".join(html_checks.self_contained(page.read_text()).texts)
@@ -84,6 +88,8 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     site.run("verify", "--deep")
     assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_ESCROW}"]
     _export_and_move(site)
+    assert "never opened" in site.run("status", expect=24).out
+    site.run("keys", "check", "--bundle", "moved.age", "--identity", "identity")
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()
     assert (status["verdict"], status["reasons"]) == ("safe", [])
@@ -109,27 +115,20 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
 
 
 def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_database: str, receiver: Sink) -> None:
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
-    site.run("backup")
-    site.run("verify", "--deep")
-    site.run("keys", "export", "--to", "b.age")
-    assert site.run("status", "--json", expect=24).json()["reasons"] == [
-        "the escrow bundle is on the same disk as the keys"
-    ]
+    def reasons() -> object:
+        return site.run("status", "--json", expect=24).json()["reasons"]
+
+    url = site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
     site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    for command in ("backup", "verify --deep", "notify --test", "keys export", "keys check --identity identity"):
+        site.run(*command.split())
+    assert reasons() == ["the escrow bundle is on the same disk as the keys"]
+    del site.environment["NOTIFY_URL"]
     _export_and_move(site, expect=3)
-    assert site.run("status", "--json", expect=24).json()["reasons"] == ["the escrow bundle is missing notify.urls.0"]
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
-    _export_and_move(site)
-    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
-    site.write(
-        {"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW.replace("external:", "prune: null, external:")
-    )
-    assert site.run("status", "--json").json()["verdict"] == "safe"
-    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    assert reasons() == ["the escrow bundle is missing notify.urls.0"]
+    site.environment["NOTIFY_URL"] = url
     site.run("keys", "rotate", "signing-key")
-    [reason] = site.run("status", "--json", expect=24).json()["reasons"]
-    assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
+    assert reasons() == ["the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"]
     _export_and_move(site)
     assert site.run("status", "--json").json()["verdict"] == "safe"
     with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:

@@ -57,7 +57,7 @@ def test_unknown_host_key_is_shown_and_can_be_accepted(
     assert f"drkit check --accept-host-key {fingerprint}" in result.err
     site.run("check", "--accept-host-key", "SHA256:" + "A" * 43, expect=10)
     assert not known_hosts.exists()
-    site.run("check", "--accept-host-key", fingerprint)
+    assert "no check failed" in site.run("check", "--accept-host-key", fingerprint).out
     site.run("backup")
 
 

@@ -116,10 +116,10 @@ def test_copied_credentials_are_reported_as_shared(
 def test_init_creates_separate_append_only_credentials(site: Site, account: LoopbackStorageBox) -> None:
     """The generated configuration passes the security checks, and each key opens only its own vault."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
-    site.run("init", "--vault", url, "--make-passphrase")
+    site.run("init", "--vault", url, "--to", "drkit.yaml", "--config-only")
     (disabled,) = re.findall(r"(?m)^#   cluster:.*\n(?:#     .*\n)+", site.config.read_text())
     site.config.write_text(site.config.read_text().replace(disabled, re.sub(r"(?m)^# ", "", disabled)))
-    uploaded = sftp(account.full_key, account.port, f"put {site.path}/vaults.authorized_keys .ssh/authorized_keys")
+    uploaded = sftp(account.full_key, account.port, f"put {site.path}/vault-keys.pub .ssh/authorized_keys")
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
     results = run_check(site.path)

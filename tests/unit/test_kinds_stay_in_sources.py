@@ -15,6 +15,8 @@ NAMED_BY_THE_USER = {
 }
 OTHER_MEANINGS = {
     ("common/config/model.py", "volumes"): "a key of drkit.yaml",
+    ("setup/complete_config.py", "volumes"): "a key of drkit.yaml",
+    ("setup/complete_config.py", "command"): "a key of drkit.yaml",
     ("service/cronjobs/", "volumes"): "a key of drkit.yaml, and a field of a pod",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",

@@ -151,7 +151,8 @@ def _build_material(
 
 
 def _canonical_config(config: Config) -> bytes:
-    return json.dumps(config.model_dump(mode="json"), sort_keys=True).encode()
+    """Leave out the defaults, so that a new setting in an upgrade does not make the bundle outdated."""
+    return json.dumps(config.model_dump(mode="json", exclude_defaults=True), sort_keys=True).encode()
 
 
 @dataclass(frozen=True)

@@ -90,9 +90,15 @@ def export_escrow(
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
     items = fingerprint_items(config.cluster.name, encrypted.material.items)
-    needed = needed_to_restore(material.missing)
+    last = last_export(config.cluster.name).read()
     record = ExportRecord(
-        created=created, file=str(written and written.absolute()), sha256=encrypted.sha256, items=items, missing=needed
+        created=created,
+        file=str(written and written.absolute()),
+        sha256=encrypted.sha256,
+        items=items,
+        missing=needed_to_restore(material.missing),
+        recipients=tuple(config.escrow.recipients),
+        opened=last.opened if last and set(last.recipients) <= set(config.escrow.recipients) else None,
     )
     last_export(config.cluster.name).write(record)
     return EscrowExport(
@@ -137,6 +143,11 @@ def default_bundle_path(config: Config) -> Path:
     return Path(f"{archive_names.slug(config.cluster.name)}.escrow.age")
 
 
+def generated_key_path(config: Config, config_file: Path) -> Path:
+    """Return where ``drkit init`` leaves the bundle's private key for the user to take away."""
+    return config_file.resolve().with_name(f"{archive_names.slug(config.cluster.name)}.escrow-key")
+
+
 class ExportRecord(Value):
     """The last export: its time (UTC), file, SHA-256 and item fingerprints by name."""
 
@@ -146,6 +157,9 @@ class ExportRecord(Value):
     items: dict[str, str]
     missing: tuple[str, ...] = ()
     """The secrets that a restore may need and that could not be included."""
+    recipients: tuple[str, ...] = ()
+    opened: Timestamp | None = None
+    """When a private key of these recipients last opened a bundle."""
 
 
 def last_export(cluster: str) -> StateFile[ExportRecord | None]:

@@ -17,6 +17,7 @@ from drkit.backup.escrow.collect_keys import collect_local_key_material, find_se
 from drkit.backup.escrow.export_bundle import ExportRecord, last_export, needed_to_restore
 from drkit.cluster.kube.kubeconfig import describe_local_actions
 from drkit.common import state
+from drkit.common.clock import SystemClock
 from drkit.common.config import loader
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DnsName, Secret
@@ -62,6 +63,8 @@ def record_opened(escrow: Bundle, file: Path, directory: Path) -> None:
                     sha256=hashlib.sha256(read_encrypted_bundle(file)).hexdigest(),
                     items=items,
                     missing=needed_to_restore(manifest.missing),
+                    recipients=tuple(manifest.recipients),
+                    opened=SystemClock().now(),
                 )
             )
 

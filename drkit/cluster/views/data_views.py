@@ -15,6 +15,7 @@ class ClaimView(ObjectView):
     resource = api_resource("v1", "persistentvolumeclaims", "PersistentVolumeClaim")
 
     volume: str = at("spec.volumeName", default="")
+    mode: str = at("spec.volumeMode", default="Filesystem")
 
 
 class VolumeView(ObjectView):

@@ -18,7 +18,7 @@ from ruamel.yaml.error import CommentMark
 from ruamel.yaml.tokens import CommentToken
 from ruamel.yaml.util import load_yaml_guess_indent
 
-from drkit.common import safe_yaml, yaml_validation
+from drkit.common import safe_yaml, state, yaml_validation
 from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import UNION_TAGS, Config
 from drkit.common.errors import ConfigurationError
@@ -26,7 +26,7 @@ from drkit.common.errors import ConfigurationError
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",
     "cluster, vaults and databases",
-    hint="drkit init --schema lists all keys; drkit init --to example.yaml --no-input writes a commented example",
+    hint="drkit init --schema lists all keys; drkit init --to example.yaml --config-only writes an example",
     not_found_hint="specify the file with --config",
     tags=UNION_TAGS,
 )
@@ -49,6 +49,11 @@ def user_config_directory() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config").absolute() / "drkit"
 
 
+def config_candidates() -> list[Path]:
+    """Return the default locations of the configuration, in order."""
+    return [Path("drkit.yaml"), user_config_directory() / "drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+
+
 def find_config(explicit: Path | None) -> Path:
     """Return ``explicit``, or the first ``drkit.yaml`` in ``.``, ``$XDG_CONFIG_HOME/drkit`` and ``/etc/drkit``.
 
@@ -57,7 +62,7 @@ def find_config(explicit: Path | None) -> Path:
     """
     if explicit is not None:
         return explicit
-    candidates = [Path("drkit.yaml"), user_config_directory() / "drkit.yaml", Path("/etc/drkit/drkit.yaml")]
+    candidates = config_candidates()
     for path in candidates:
         if path.is_file():
             if path == candidates[0]:
@@ -147,6 +152,15 @@ def edit_config(text: str, changes: Mapping[KeyPath, Any]) -> str:
     return output.getvalue()
 
 
+def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
+    """Change a configuration file atomically. The value None removes a key."""
+    before = read_config_text(file)
+    text = edit_config(before, {key: ABSENT if value is None else value for key, value in changes.items()})
+    # This also makes sure that an invalid file never replaces a valid one.
+    if parse_config(file, text, lambda path: path) != parse_config(file, before, lambda path: path):
+        state.write_durably(file, text, like=file)
+
+
 def read_settings(text: str, key_paths: Iterable[KeyPath]) -> dict[KeyPath, Any]:
     """Return values of a valid configuration as they are written, or None for those that are not."""
     document = safe_yaml.load(text, YAML(typ="safe", pure=True))
@@ -196,7 +210,7 @@ def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None
         node.insert(min(1, len(node) - 1), key, _flow_style(value))  # not below the heading of the next section
     else:
         old = node.get(key) if isinstance(node, CommentedMap) else None
-        node[key] = _flow_style(value, lists=isinstance(old, CommentedSeq) and bool(old.fa.flow_style()))
+        node[key] = _flow_style(value, lists=isinstance(old, CommentedSeq) and bool(not old or old.fa.flow_style()))
 
 
 def _comment_below(block: Any) -> str:

@@ -19,6 +19,7 @@ from drkit.common.config.sections import (
     DATABASES,
     LIVE_TARGET,
     LOCAL_WATCHDOG,
+    NEW_CLUSTER,
     WAL,
     ClusterConfig,
     Database,
@@ -32,6 +33,7 @@ from drkit.common.config.sections import (
     PostgresqlConfig,
     RetentionPolicy,
     Secret,
+    Server,
     ServerFilesConfig,
     ShrinkageSettings,
     Target,
@@ -116,6 +118,20 @@ class Config(Model):
     def all_targets(self) -> Mapping[str, Target]:
         """The configured targets, and the built-in one unless one of them has its name."""
         return {LIVE_TARGET: self.live_target, **self.targets}
+
+    @property
+    def rebuild_targets(self) -> list[str]:
+        """The targets for a disaster: the one that the runbooks name, or else those with servers of their own."""
+        clusters = {name: target for name, target in self.targets.items() if not target.databases_only}
+        if NEW_CLUSTER in clusters:
+            return [NEW_CLUSTER]
+        live = {server.address or server.name for server in self.cluster.servers}
+        return [
+            name
+            for name, target in clusters.items()
+            if target.creates_servers
+            or live.isdisjoint(server.address for server in target.servers if isinstance(server, Server))
+        ]
 
     def stall_seconds(self, size: int) -> float:
         """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""

@@ -16,6 +16,8 @@ CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
 WAL = "wal"
 """The vault of continuous archiving."""
+NEW_CLUSTER = "new-cluster"
+"""The target that ``drkit init`` writes and the runbooks name."""
 
 
 class Model(BaseModel):
@@ -410,6 +412,8 @@ class Target(Model):
     """The name of the private network for the new servers."""
     dns: list[str | DnsName] = []
     """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
+    manual_traffic: bool = False
+    """Tells ``drkit status`` that the cluster has no public traffic, or that you move it yourself."""
     ssh: SshConfig = SshConfig()
     """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new servers."""
     k3s: K3sInstallation = K3sInstallation()

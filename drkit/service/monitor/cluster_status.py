@@ -51,6 +51,7 @@ class ClusterStatus(Recoverability):
     verification_age_limit: float
     drills: tuple[DrillFacts, ...]
     restores: tuple[RestoreFacts, ...]
+    full_restores: tuple[RestoreFacts, ...]
     continuous: tuple[ContinuousStatus, ...]
     jobs: tuple[JobFacts, ...]
     escrow: EscrowFacts | None

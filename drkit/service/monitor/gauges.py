@@ -70,6 +70,8 @@ def build_samples(status: ClusterStatus) -> list[MetricSample]:
         wal.set("wal_lag_seconds", stream.lag_seconds, "Age of the newest recoverable state at collection.")
     for restore in status.restores:
         _set_restore(gauges.of(target=restore.target), restore)
+    for restore in status.full_restores:
+        _set_rto(gauges.of(target=restore.target), restore)
     for drill in status.drills:
         _set_drill(gauges.of(scenario=drill.scenario), drill)
     for job in status.jobs:
@@ -132,9 +134,11 @@ def _set_source(gauges: _Gauges, source: AssessedSource) -> None:
 def _set_restore(gauges: _Gauges, restore: RestoreFacts) -> None:
     gauges.set("restore_timestamp_seconds", restore.started, "Start of the last restore.")
     gauges.set("restore_success", restore.finished, "Whether the last restore finished and all fingerprints matched.")
-    if restore.finished:
-        gauges.set("restore_rto_seconds", restore.seconds, "Measured RTO, including verification.")
-        gauges.set("restore_rpo_seconds", restore.rpo_seconds, "Measured RPO: age of the oldest backup used.")
+
+
+def _set_rto(gauges: _Gauges, restore: RestoreFacts) -> None:
+    gauges.set("restore_rto_seconds", restore.seconds, "Measured RTO, including verification.")
+    gauges.set("restore_rpo_seconds", restore.rpo_seconds, "Measured RPO: age of the oldest backup used.")
 
 
 def _set_drill(gauges: _Gauges, drill: DrillFacts) -> None:

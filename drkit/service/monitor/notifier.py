@@ -36,6 +36,13 @@ from drkit.service.monitor.alerts import (
 from drkit.service.monitor.cluster_status import (
     ClusterStatus,
 )
+from drkit.service.monitor.deliveries import (
+    NOTIFICATION,
+    RETEST_SECONDS,
+    backup_switches,
+    last_delivery,
+    record_delivery,
+)
 from drkit.service.monitor.job_events import JobChange, JobEvent
 from drkit.vault.points.archive_names import slug
 
@@ -82,6 +89,7 @@ class AppriseServices:
         logger = logging.getLogger("apprise")
         logger.handlers = [logging.NullHandler()]
         logger.propagate = False
+        self.urls = urls
         self._services: list[apprise.Apprise] = []
         asset = apprise.AppriseAsset(app_id="drkit", app_desc="drkit", app_url="")
         self._kinds: dict[str, apprise.NotifyType] = {
@@ -98,14 +106,14 @@ class AppriseServices:
                 )
             self._services.append(service)
 
-    def send(self, message: Notification) -> list[str]:
-        """Send to all services, with retries. Return an error message for each service that failed."""
+    def send(self, message: Notification) -> list[int]:
+        """Send to all services, with retries. Return the index of each service that failed."""
         failed = [number for number, service in enumerate(self._services) if not self._deliver(service, message)]
         for attempt in range(1, _ATTEMPTS):
             if failed:
                 process.pause(_PAUSE_SECONDS * attempt)
                 failed = [number for number in failed if not self._deliver(self._services[number], message)]
-        return [f"notify.urls.{number}: delivery failed" for number in failed]
+        return failed
 
     def _deliver(self, service: apprise.Apprise, message: Notification) -> bool:
         import apprise  # noqa: PLC0415 - see __init__
@@ -176,6 +184,8 @@ class Notifier:
         self._clock, self._reporter = clock, reporter
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
+        self._switches = backup_switches(config)
+        self._retests = config.cluster.kubeconfig != "in-cluster"  # each pod would send its own
         self._ping_client = PingClient()
         self._load_urls()
 
@@ -208,6 +218,7 @@ class Notifier:
             self._ping(event.job, event.kind, _PING_SIGNALS[event.change], sanitize_line(event.summary))
         try:
             self._send_changes(lambda sent: alerts.alerts_from_event(event, sent), queue_on_failure=True)
+            self._retest()
         except DrkitError as error:
             self._reporter.warn(error.message)
 
@@ -219,9 +230,15 @@ class Notifier:
         name = job if job in self._ping_urls else kind
         if name not in self._ping_urls:
             return
-        error = self._ping_client.ping(self._ping_urls[name], signal, body)
-        if error:
-            self._reporter.warn(f"notify.ping.{name}: {error}")
+        if error := self._send_ping(name, signal, body):
+            self._reporter.warn(error)
+
+    def _send_ping(self, name: str, signal: PingSignal, body: str) -> str:
+        setting, url = f"notify.ping.{name}", self._ping_urls[name]
+        error = self._ping_client.ping(url, signal, body)
+        if signal == "success":  # some switches know no other signal
+            record_delivery(self._cluster, setting, url, self._clock.now(), accepted=not error)
+        return error and f"{setting}: {error}"
 
     def notify_status(self, status: ClusterStatus) -> Notification | None:
         """Send the changes in the cluster's status. Return the notification, or None if nothing changed.
@@ -231,21 +248,32 @@ class Notifier:
             DeliveryFailed: no service accepted the notification; the next call retries.
         """
         self._require_services()
-        return self._send_changes(lambda sent: alerts.alerts_from_status(status, sent))
+        # A message cannot report that messages do not arrive.
+        status = status.replace(findings=tuple(item for item in status.findings if item.subject != NOTIFICATION))
+        return self._send_changes(lambda sent: alerts.alerts_from_status(status, sent)) or self._retest()
+
+    def _retest(self) -> Notification | None:
+        """Send a test message after a quiet week, so that a revoked token is noticed before it matters."""
+        last = last_delivery(self._cluster, "notify.urls.0").read() if self._services and self._retests else None
+        if last is None or (self._clock.now() - last.at).total_seconds() < RETEST_SECONDS:
+            return None
+        return self._test_message if self._deliver(self._test_message) else None
+
+    @property
+    def _test_message(self) -> Notification:
+        body = "This is a test notification from drkit. No action is needed."
+        return Notification("recovery", f"{self._cluster}: test notification", body)
 
     def send_test(self) -> Notification:
-        """Send a test notification.
+        """Send a test notification, and ping the dead man's switches of the backups.
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
             DeliveryFailed: a service did not accept the notification.
         """
-        notification = Notification(
-            "recovery",
-            f"{self._cluster}: test notification",
-            "This is a test notification from drkit. No action is needed.",
-        )
-        errors = self._require_services().send(notification)
+        notification = self._test_message
+        errors = [error for name in self._switches if (error := self._send_ping(name, "success", notification.body))]
+        errors += self._send(notification)
         if errors:
             raise DeliveryFailed("\n".join(errors), "check that the URL is correct and reachable from this machine")
         return notification
@@ -254,7 +282,7 @@ class Notifier:
         if self._services is None:
             raise ConfigurationError(
                 "notify.urls: expected at least one URL to send notifications to",
-                "add notify: {urls: [{env: NOTIFY_URL}]}",
+                "NOTIFY_URL=ntfys://… drkit init",
             )
         return self._services
 
@@ -309,10 +337,17 @@ class Notifier:
     def _deliver(self, notification: Notification) -> bool:
         """Return whether at least one service accepted the notification."""
         services = self._require_services()
-        errors = services.send(notification)
+        errors = self._send(notification)
         for error in errors:
             self._reporter.warn(error)
         return len(errors) < len(services)
+
+    def _send(self, notification: Notification) -> list[str]:
+        services = self._require_services()
+        failed, now = services.send(notification), self._clock.now()
+        for number, url in enumerate(services.urls):
+            record_delivery(self._cluster, f"notify.urls.{number}", url, now, accepted=number not in failed)
+        return [f"notify.urls.{number}: delivery failed" for number in failed]
 
     @property
     def _queue_directory(self) -> Path:

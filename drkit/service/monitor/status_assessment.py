@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -24,6 +25,7 @@ from drkit.common.text_format import format_age
 from drkit.common.values import Ref
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.providers.hetzner.storage_box import FULL_HINT
+from drkit.restore.assess_plan import NO_REBUILD
 from drkit.service.monitor.cluster_status import (
     OVERDUE,
     SAFE,
@@ -46,18 +48,20 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
     sources = tuple(_assess_sources(facts))
     known_sources = [source for source in sources if not source.unknown]
     deep = _last_verification([point for point in facts.points if point.level == RESTORED])
-    findings = [
+    findings = [  # most important first
+        *_check_adoption(facts),
         *_check_vaults(facts),
         *_check_sources(known_sources),
         *_check_points(facts),
         *_check_verification_failures(facts),
         *_check_deep_verification(facts, deep, known_sources),
+        *_check_wal_archiving(facts),
+        *_check_targets(facts),
         *_check_local_records(facts),
+        *_check_setup(facts),
+        *facts.deliveries,
         *_check_unread_archives(facts),
         *_check_storage_boxes(facts),
-        *_check_targets(facts),
-        *_check_setup(facts),
-        *_check_wal_archiving(facts),
     ]
     findings.sort(key=lambda finding: -finding.severity.rank)
     return ClusterStatus(
@@ -73,6 +77,7 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         verification_age_limit=_verification_age_limit(facts),
         drills=facts.drills,
         restores=facts.restores,
+        full_restores=facts.full_restores,
         continuous=facts.continuous,
         jobs=facts.jobs,
         escrow=facts.escrow,
@@ -108,6 +113,11 @@ def _last_verification(points: list[PointFacts]) -> LastVerification | None:
     return LastVerification(point=newest.id, created=newest.created, at=max(point.at for point in points if point.at))
 
 
+def _check_adoption(facts: StatusFacts) -> Iterator[Finding]:
+    if facts.unadopted:
+        yield _risk("adoption", f"the cluster that restore {facts.unadopted} built is not backed up", "drkit adopt")
+
+
 def _check_vaults(facts: StatusFacts) -> Iterator[Finding]:
     busy = [vault.name for vault in facts.vaults if vault.busy]
     unreachable = [vault for vault in facts.vaults if not vault.reachable and not vault.busy]
@@ -131,9 +141,7 @@ def _check_vaults(facts: StatusFacts) -> Iterator[Finding]:
                 job.name == f"backup/{vault.name}" and job.succeeded and not job.failing for job in facts.jobs
             )
             severity = Severity.NOTE if job_succeeds or vault.name in facts.unused_vaults else Severity.ERROR
-            yield _finding(
-                severity, f"vault/{vault.name}/empty", text, "drkit backup; or remove the vault from drkit.yaml"
-            )
+            yield _finding(severity, f"vault/{vault.name}/empty", text, "drkit backup")
 
 
 def _check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:
@@ -147,7 +155,8 @@ def _check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:
 def _check_targets(facts: StatusFacts) -> Iterator[Finding]:
     for target in facts.targets:
         if target.severity is not Severity.OK:
-            yield (_risk if target.is_failure else _note)(target.subject, target.message, target.hint)
+            is_risk = target.is_failure or target.code == NO_REBUILD
+            yield (_risk if is_risk else _note)(target.subject, target.message, target.hint)
 
 
 def _check_unread_archives(facts: StatusFacts) -> Iterator[Finding]:
@@ -187,10 +196,10 @@ def _check_sources(sources: Iterable[AssessedSource]) -> Iterator[Finding]:
                 f"the newest complete backup of {source.source} is "
                 f"{format_age(source.age)} old (limit {allowed}){detail}"
             )
-            yield _risk(key, text, "drkit backup; to find the cause: drkit check", code=OVERDUE)
+            yield _risk(key, text, "drkit backup", code=OVERDUE)
         elif source.result and source.result != "ok":
             text = f"the last backup of {source.source} is incomplete: {source.error or source.result}"
-            yield _risk(key, text, "drkit check; then drkit backup")
+            yield _risk(key, text, "drkit backup")
 
 
 def _check_points(facts: StatusFacts) -> Iterator[Finding]:
@@ -205,7 +214,7 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
     for volume in facts.status.volumes:
         name = Ref(volume.namespace, volume.claim)
         text = f"the volume {volume} is not backed up"
-        yield _risk(f"volume/{name}", text, "add the claim under volumes in drkit.yaml")
+        yield _risk(f"volume/{name}", text, "drkit init")
 
 
 def _check_verification_failures(facts: StatusFacts) -> Iterator[Finding]:
@@ -277,7 +286,7 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
     for job in facts.jobs:
         yield from _check_job(facts.now, job)
     for drill in facts.drills:
-        text, hint = f"the last drill {drill.scenario} ", f"drkit drill report; drkit drill run {drill.scenario}"
+        text, hint = f"the last drill {drill.scenario} ", f"drkit drill run {drill.scenario}"
         if drill.outcome == LOST:
             yield _risk(f"drill/{drill.scenario}", f"{text}lost acknowledged writes", hint)
         elif drill.outcome in {EXCEEDED, INVALID}:
@@ -295,41 +304,42 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
 
 
 def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
-    hint = "drkit keys export"
+    text, hint = "", "drkit keys export"
     if escrow.exported_at is None:
         text = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
-        if not escrow.has_recipients:
-            hint = "set escrow.recipients in drkit.yaml to the public half of an SSH key, then: drkit keys export"
+        hint = "drkit init"
     elif escrow.error:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
-    elif escrow.outdated_keys:
-        text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys)}"
+    elif escrow.outdated_keys or escrow.has_old_config:
+        text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys) or 'drkit.yaml'}"
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
-        hint = "drkit keys export shows the reason; fix that, and export again"
+    elif not escrow.was_opened:
+        text = "the escrow bundle was never opened: its private key may be lost"
+        bundle, key = shlex.quote(escrow.local_file or "FILE"), shlex.quote(escrow.local_key or "PRIVATE_KEY")
+        hint = f"drkit keys check --bundle {bundle} --identity {key}"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
-        hint = f"copy it off this machine, then delete {escrow.local_file}"
-    else:
-        if escrow.has_old_config:
-            yield _note("escrow", "the escrow bundle has the current keys, but an older drkit.yaml", hint)
-        return
-    yield _risk("escrow", text, hint)
+        hint = f"mv {shlex.quote(escrow.local_file)} /media/DRIVE"
+    if text:
+        yield _risk("escrow", text, hint)
+    if escrow.local_key:
+        text = "the key that opens the escrow bundle is still on this machine"
+        yield _risk("escrow/key", text, f"mv {shlex.quote(escrow.local_key)} /media/OTHER_DRIVE")
 
 
 def _check_setup(facts: StatusFacts) -> Iterator[Finding]:
     """Report what makes even a fresh, verified backup unsafe."""
     for name, location in facts.onsite_vaults.items():
-        hint = f"set vaults.{name}.url to ssh://…; on a dedicated backup machine, set vaults.{name}.offsite: true"
+        hint = "drkit init --vault ssh://…  # or --offsite"
         yield _risk(f"onsite/{name}", f'the vault "{name}" is on {location}', hint)
     if facts.scheduler is None or facts.scheduler.external:
         return
     if not facts.scheduler.running:
-        hint = "install it: drkit schedule unit; if cron or another machine runs drkit, set schedule.external: true"
+        hint = "drkit schedule install"
         yield _risk("scheduler", "no scheduler is running on this machine", hint)
     for name in facts.scheduler.unscheduled_vaults:
-        hint = f'set vaults.{name}.schedule, such as "0 3 * * *"'
-        yield _risk(f"scheduler/{name}", f"the vault {name} has no backup schedule", hint)
+        yield _risk(f"scheduler/{name}", f"the vault {name} has no backup schedule", "drkit init")
 
 
 def _check_job(now: datetime, job: JobFacts) -> Iterator[Finding]:

@@ -168,10 +168,12 @@ class EscrowFacts:
     error: str = ""
     """Why the bundle could not be compared with the keys."""
     _: KW_ONLY
-    has_recipients: bool = True
-    """Whether the configuration names a public key to encrypt a bundle to."""
     has_old_config: bool = False
     """Whether the configuration has changed since the export."""
+    was_opened: bool = True
+    """Whether a private key is known to open the bundle."""
+    local_key: str = ""
+    """The private key that ``drkit init`` created, while it is still on this machine."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -201,6 +203,9 @@ class StatusFacts:
         scheduler: None if the scheduler was not checked.
         onsite_vaults: the location of each vault that would be lost together with its sources.
         targets: whether a restore to each target would start.
+        full_restores: like ``restores``, but only the verified restores of everything. Their time is the RTO.
+        deliveries: why a failure might not reach the user.
+        unadopted: the restore that has replaced the configured cluster.
         unused_vaults: the vaults that no source is configured for.
     """
 
@@ -222,3 +227,6 @@ class StatusFacts:
     targets: tuple[Finding, ...] = ()
     unused_vaults: frozenset[str] = frozenset()
     continuous: tuple[ContinuousStatus, ...] = ()
+    full_restores: tuple[RestoreFacts, ...] = ()
+    deliveries: tuple[Finding, ...] = ()
+    unadopted: str = ""

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
 from drkit.common.clock import format_timestamp
+from drkit.common.findings import Finding
 from drkit.common.pages import render_page
 from drkit.common.text_format import (
     count_shown,
-    first_lines,
     format_age,
     format_duration,
     format_size,
@@ -29,8 +30,8 @@ from drkit.sources.kinds import find_kind
 NEVER = "never"
 MAX_ROWS = 200
 
-_MAX_FINDINGS = 20
-_BRIEF_LINES = 10
+_MAX_PER_KIND = 5
+"""Lists are shortened by kind, so that many databases do not hide the only volume."""
 
 
 class StatusTable(NamedTuple):
@@ -63,13 +64,13 @@ def build_tables(status: ClusterStatus) -> Iterator[StatusTable]:
 
 def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
     """Return a label and a value for the last verifications, the last restore and the escrow bundle."""
-    rto = "unknown: it was not complete" if status.restores else NEVER
-    if latest := next((restore for restore in status.restores if restore.finished), None):
+    rto = "not measured"
+    for latest in status.full_restores[:1]:
         rto = f"{format_duration(latest.seconds)} ({latest.target}, {_ago(status, latest.started)})"
     entries = [
         ("last verification", _format_verification(status, status.verified)),
         ("last deep verification", _format_verification(status, status.verified_by_a_restore)),
-        ("RTO of the last restore", rto),
+        ("RTO of a full restore", rto),
     ]
     for stream in status.continuous:
         lag = "unknown" if stream.lag_seconds is None else f"{stream.lag_seconds} s"
@@ -188,7 +189,7 @@ def _longest_outage(drill: DrillFacts) -> tuple[str, str]:
 
 
 def _restores_table(status: ClusterStatus) -> StatusTable:
-    headings = ("restored to", "when", "result", "measured RTO", "measured RPO", "mode")
+    headings = ("restored to", "when", "result", "duration", "measured RPO", "mode")
     rows = [
         (
             restore.target,
@@ -200,7 +201,7 @@ def _restores_table(status: ClusterStatus) -> StatusTable:
         )
         for restore in status.restores
     ]
-    return StatusTable("Restores", headings, rows, numeric=("measured RTO", "measured RPO"))
+    return StatusTable("Restores", headings, rows, numeric=("duration", "measured RPO"))
 
 
 def _jobs_table(status: ClusterStatus) -> StatusTable:
@@ -220,13 +221,7 @@ def _jobs_table(status: ClusterStatus) -> StatusTable:
 def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
     yield printable(f"{status.cluster}: {status.verdict.upper()}")
-    shown = count_shown(len(status.findings), _MAX_FINDINGS)
-    for finding in status.findings[:shown]:
-        mark = "!" if finding.is_failure else "-"
-        yield printable_message(f"  {mark} {finding.message}")
-        yield printable_message(f"      {finding.hint}")
-    if len(status.findings) > shown:
-        yield f"    and {len(status.findings) - shown} more: drkit status --json"
+    yield from _format_findings(status.findings)
     yield ""
     width = max(len(label) for label, _ in summarize_activity(status))
     for label, value in summarize_activity(status):
@@ -240,15 +235,32 @@ def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterato
         yield from format_table(headings, [[printable(cell) for cell in row] for row in section.rows])
 
 
+def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+    by_kind = defaultdict(list)
+    for finding in findings:
+        by_kind[finding.severity, finding.subject.partition("/")[0]].append(finding)
+    for similar in by_kind.values():
+        shown = count_shown(len(similar), _MAX_PER_KIND)
+        for finding in similar[:shown]:
+            yield printable_message(f"  {'!' if finding.is_failure else '-'} {finding.message}")
+            yield printable_message(f"      {finding.hint}")
+        if len(similar) > shown:
+            yield f"    and {len(similar) - shown} more: drkit status --json"
+
+
 def _brief_sources(status: ClusterStatus) -> Iterator[str]:
-    unknown = {source.source for source in status.sources if source.unknown}
-    rows = [
-        [printable(name), "not known" if name in unknown else age or point, verified]
-        for name, point, age, _, _, verified in _sources_table(status).rows
-    ]
+    by_kind = defaultdict(list)
+    for source, (name, point, age, _, _, verified) in zip(status.sources, _sources_table(status).rows, strict=True):
+        by_kind[source.kind].append([printable(name), "not known" if source.unknown else age or point, verified])
+    rows = []
+    for kind, similar in by_kind.items():
+        shown = count_shown(len(similar), _MAX_PER_KIND)
+        rows += similar[:shown]
+        if len(similar) > shown:
+            rows.append([printable(f"{kind}/… ({len(similar) - shown} more)"), "", ""])
     if rows:
         yield ""
-        yield from first_lines(format_table(["SOURCE", "BACKUP AGE", "VERIFIED"], rows), _BRIEF_LINES)
+        yield from format_table(["SOURCE", "BACKUP AGE", "VERIFIED"], rows)
     yield "all details: drkit status --verbose"
 
 

@@ -29,6 +29,7 @@ from drkit.restore.previous_restores import find_adoptable, find_conflicting, re
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_result, save_report
 from drkit.restore.restore_report import RestoreReport, build_report
+from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.install_service import install_schedule
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
@@ -116,6 +117,7 @@ class _Adoption:
         yield from _catching("escrow", "there is no current escrow bundle", self._export_bundle)
         config = load_config(self._file)
         yield install_schedule(config, self._file)
+        yield from _catching("notification", "a failure would not reach you", self._test_notification)
         if history := self._history:
             yield from _catching(
                 "settings", "cannot check the settings", lambda: find_stale_settings(config, self._file, history)
@@ -176,6 +178,12 @@ class _Adoption:
             yield Finding(severity=Severity.WARNING, message=f"move the escrow bundle {bundle} off this machine")
         else:
             yield _done("the escrow bundle is up to date")
+
+    def _test_notification(self) -> Iterator[Finding]:
+        config = load_config(self._file)
+        if self._has_backup and config.notify.urls:
+            Notifier(config, SystemClock(), self._reporter).send_test()
+            yield _done("a test message was delivered")
 
     def _verify(self) -> Iterator[Finding]:
         report = verify(self._open_site(), VerifyRequest(deep=True), self._reporter)

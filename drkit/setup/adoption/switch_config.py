@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -50,7 +50,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
             changes = _Switch(file, config, history).prepare()
             before = loader.read_settings(loader.read_config_text(file), changes)
             _previous_settings(file, history.restore_id).write(list(before.items()))
-            _edit(file, changes)
+            loader.update_config(file, changes)
 
 
 def revert_config(file: Path, restore_id: str) -> bool:
@@ -59,7 +59,7 @@ def revert_config(file: Path, restore_id: str) -> bool:
     previous = _previous_settings(file, restore_id).read()
     if not previous or loader.load_config(file).cluster.restored_by != restore_id:
         return False
-    _edit(file, dict(previous))
+    loader.update_config(file, dict(previous))
     return True
 
 
@@ -69,13 +69,6 @@ def _directory(file: Path, restore_id: str) -> Path:
 
 def _previous_settings(file: Path, restore_id: str) -> StateFile[list[tuple[KeyPath, Any]]]:
     return StateFile(_directory(file, restore_id) / "previous.json", list[tuple[KeyPath, Any]], default=[])
-
-
-def _edit(file: Path, changes: Mapping[KeyPath, Any]) -> None:
-    settings = {key: loader.ABSENT if value is None else value for key, value in changes.items()}
-    text = loader.edit_config(loader.read_config_text(file), settings)
-    loader.parse_config(file, text, lambda path: path)  # never replace a valid file with an invalid one
-    state.write_durably(file, text, like=file)
 
 
 class _Switch:

@@ -75,10 +75,22 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     results += [check.wait() for check in security]
     # After the other checks of the vaults, because it reads the topology from them.
     results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]
-    if config.targets and not any(check.wait().is_failure for check in running_basic):
+    if (config.targets or config.cluster.is_configured) and not any(check.wait().is_failure for check in running_basic):
         results += _check_restores(file)
     escrow = _check_escrow(config, read_config_text(file)).replace(subject="escrow")
-    return CheckReport.of([*results, escrow])
+    return CheckReport.of(_without_repeated_causes([*results, escrow]))
+
+
+def _without_repeated_causes(results: list[Finding]) -> list[Finding]:
+    """Report a host key once: not for each vault on that host, and not for the other checks of these vaults."""
+    untrusted = [result for result in results if "--accept-host-key" in result.hint]
+    dependents = tuple(f" of {result.subject}" for result in untrusted)
+    first = {result.hint: result for result in reversed(untrusted)}
+    return [
+        result
+        for result in results
+        if first.get(result.hint, result) is result and (result.is_failure or not result.subject.endswith(dependents))
+    ]
 
 
 def run_target_checks(config: Config) -> CheckReport:

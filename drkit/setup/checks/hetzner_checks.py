@@ -239,8 +239,14 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
 
 
 def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> Finding:
-
     token = secrets.fetch(secret, section)
+    summary, may_write = probe_token(token, section, needs_write=needs_write)
+    summary += "; a read-only token would be enough" if may_write and section == "cluster.token" else ""
+    return check_token_scope(config, token, summary) if may_write else passed(summary)
+
+
+def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bool]:
+    """Return a description of the token, and whether it may write. Raise ``PreflightFailed`` if it is of no use."""
     client = hcloud.Client(
         token=token,
         api_endpoint=project.cloud_endpoint(),
@@ -266,12 +272,10 @@ def _check_token(config: Config, secret: Secret, section: str, *, needs_write: b
     summary = f"valid: a project with {servers} servers; {'read and write access' if may_write else 'read-only'}"
     if needs_write and not may_write:
         raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
-    excessive = may_write and section == "cluster.token"
-    summary += "; a read-only token would be enough" if excessive else ""
-    return _check_token_scope(config, token, summary) if may_write else passed(summary)
+    return summary, may_write
 
 
-def _check_token_scope(config: Config, token: str, summary: str) -> Finding:
+def check_token_scope(config: Config, token: str, summary: str) -> Finding:
     """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
     api = storage_box.connect(token)
     urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults]

@@ -20,6 +20,8 @@ from tests.support.site import DRKIT, Site
 
 pytestmark = pytest.mark.slow
 
+WRITE_CONFIG = ("init", "--config-only", "--database", "shop", "--to", "drkit.yaml")
+
 
 @pytest.fixture(autouse=True)
 def _home(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +42,12 @@ def converse(site: Site, answers: list[tuple[str, str]]) -> str:
     terminal, device = pty.openpty()
     screen, pending = "", ""
     with subprocess.Popen(
-        [DRKIT, "init"], env=site.env(), stdin=device, stdout=device, stderr=device, start_new_session=True
+        [DRKIT, "init", "--to", "drkit.yaml"],
+        env=site.env(),
+        stdin=device,
+        stdout=device,
+        stderr=device,
+        start_new_session=True,
     ) as child:
         os.close(device)
         with os.fdopen(terminal, "r+b", buffering=0) as stream, suppress(OSError):  # Linux reports the end as EIO
@@ -60,10 +67,10 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), ("Password", "mistyped")]
     answers += [("Connection", address), ("Password", site.postgres.password), (f"[{small_database}]", "")]
     places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
-    screen = converse(site, [*answers, *places, ("first backup", "")])
+    screen = converse(site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", "")])
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
-    assert "everything is intact" in screen
-    assert re.findall(r"next: [^\r\n]*", screen) == ["next: see what is left to do: drkit status"]
+    assert "the backup was restored in a test" in screen
+    assert f"{small_database}: AT RISK" in screen
     assert address in screen, "the user sees the connection string while typing it"
     assert site.postgres.password not in screen + site.config.read_text()
     (error,) = re.findall(r"(?s)cannot connect.*?\n(?=Leave)", screen)
@@ -74,7 +81,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
 
     status = drkit("status", expect=24).stdout
     assert "no backup" not in status
-    for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running", "set escrow.recipients"):
+    for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running", "no notification"):
         assert risk in status
     site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
@@ -98,13 +105,11 @@ def test_suggested_commands_work_with_a_configuration_elsewhere(
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     option = "--config 'my shop/drkit.yaml'"
-    output = drkit("init", "--database", "shop", "--to", "my shop/drkit.yaml").stdout
-    for expected in (f"backup {option}", f"verify {option} --deep"):
-        assert output.endswith(f" drkit {expected}\n")
-        output = drkit(*shlex.split(expected)).stdout
-    status = drkit("status", *shlex.split(option), expect=24).stdout
-    assert f"drkit keys export {option}" in status
-    assert f"drkit schedule unit {option};" in status
+    output = drkit(*WRITE_CONFIG, "--to", "my shop/drkit.yaml").stdout
+    assert output.endswith(f" drkit init {option}\n")
+    status = drkit("init", *shlex.split(option)).stdout
+    assert f"PING_URL=https://… drkit init {option}" in status
+    assert f"drkit schedule install {option}" in status
     assert f"drkit points {option}" in drkit("points", "show", "2001", *shlex.split(option), expect=15).stderr
     assert json.loads(drkit("status", "--json", *shlex.split(option), expect=24).stdout)["verdict"] == "at risk"
 
@@ -116,8 +121,8 @@ def test_paths_in_the_home_directory_fit_80_columns(
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     config = str(home / "shop/drkit.yaml")
-    output = drkit("init", "--database", "shop", "--to", config).stdout
-    assert output.endswith("next: drkit backup --config ~/shop/drkit.yaml\n")
+    output = drkit(*WRITE_CONFIG, "--to", config).stdout
+    assert output.endswith("run: drkit init --config ~/shop/drkit.yaml\n")
     for command, code in (("backup", 0), ("verify", 0), ("points show latest", 0), ("check", 0), ("status", 24)):
         output += drkit(*command.split(), "--config", config, expect=code).stdout
     assert [line for line in output.splitlines() if len(line) > 80] == []
@@ -127,7 +132,7 @@ def test_directory_that_cannot_be_created_fails_the_check_and_the_backup(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
-    drkit("init", "--database", "shop", "--vault", "/proc/sys/backups")  # read-only even for root
+    drkit(*WRITE_CONFIG, "--vault", "/proc/sys/backups")  # read-only even for root
     for command in ("check", "backup"):
         output = " ".join(drkit(command, expect=16).output.split())
         assert "no permission to write to /proc/sys" in output
@@ -138,8 +143,8 @@ def test_second_setup_with_the_same_name_is_refused(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
-    drkit("init", "--database", "shop")
-    drkit("init", "--database", "shop", "--to", "second/drkit.yaml")
+    drkit(*WRITE_CONFIG)
+    drkit(*WRITE_CONFIG, "--to", "second/drkit.yaml")
     drkit("backup")
     commands = ("backup", "verify", "status", "check", "schedule show", "keys export", "drill run worker-down")
     for command in commands:
@@ -157,16 +162,16 @@ def test_second_setup_with_the_same_name_is_refused(
 def test_reason_of_a_failed_connection_is_reported_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     two_attempts = re.sub(r"@([^/]+)", r"@\1,\1", site.postgres.address("misspelled"))
     monkeypatch.setenv("DATABASE_URL", two_attempts)
-    assert drkit("init", "--database", "shop", expect=4).stderr.count("FATAL") == 1
+    assert drkit(*WRITE_CONFIG, expect=4).stderr.count("FATAL") == 1
 
 
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address("misspelled"))
-    assert "cannot connect" in drkit("init", "--database", "shop", expect=4).stderr
+    assert "cannot connect" in drkit(*WRITE_CONFIG, expect=4).stderr
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
-    drkit("init", "--database", "shop")
+    drkit(*WRITE_CONFIG)
     unused = 'vaults:\n  cluster: {url: unused, passphrase: {file: shop.dsn}, schedule: "0 3 * * *"}'
     site.config.write_text(site.config.read_text().replace("vaults:", unused, 1))
     passphrase = site.path / "databases.passphrase"

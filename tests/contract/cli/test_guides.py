@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import re
 import subprocess
 from collections.abc import Callable
@@ -10,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.errors import NOT_SAFE
 from drkit.sources.postgres.client.programs import find_client
 from drkit.sources.postgres.load.pg_restore import pg_restore_command, restore_environment
+from drkit_lab.storage_box_server import run_storage_box
 from tests.support.guide_reader import fill_in
+from tests.support.http_sink import sink
 from tests.support.runbooks import document, guide
 from tests.support.site import Site
 
@@ -30,28 +32,50 @@ def test_quick_start_then_verification_and_escrow(
     page = document("docs/quick-start.md")
     address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
     page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
-    backup, restore, status = page.blocks
+    places = {"/media/DRIVE": "escrow.age", "/media/OTHER_DRIVE": "escrow-key"}
+    init, move, restore = fill_in(page, places | {"shop_restored": databases["shop_restored"]}).blocks
 
-    assert "everything is intact" in site.run_block(backup).out
-    config.write_text(config.read_text().replace("#   spare", "  spare"))
-    assert page.settings[0].splitlines()[1] in config.read_text()
+    assert "AT RISK" in site.run_block(init).out
+    with sink() as receiver:
+        site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/"}
+        site.run("init", "--offsite", "--external-schedule")
+    assert site.run_block(move).out.startswith("shop: SAFE")
     site.run_block(restore)
     with site.connect(databases["shop_restored"]) as connection:
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
-    assert "AT RISK" in site.run_block(replace(status, status=NOT_SAFE)).out
+    assert "RTO of a full restore   not measured" in site.run("status").out
 
     site.run_runbook(guide("verify"))
 
     page = guide("escrow")
-    create_key, export, recover = page.blocks
-    recipient = site.run_block(create_key).out.strip()
-    section = page.settings[0].replace("ssh-ed25519 YOURPUBLICKEY", recipient)
-    config.write_text(re.sub(r"(?m)^escrow:.*\n  recipients:.*\n", section, config.read_text()))
-    site.environment["SPARE_DSN"] = site.postgres.address(databases["shop_restored"])
+    export, recover = page.blocks
     site.run_block(export)
     for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
         config.with_name(name).unlink()
     assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
+
+
+def test_backups_move_to_a_storage_box_as_its_guide_says(site: Site, small_database: str, tmp_path: Path) -> None:
+    site.environment["DATABASE_URL"] = site.postgres.address(small_database)
+    assert "own disk" in site.run("init", "--database", "shop").out
+    with run_storage_box(tmp_path) as box:
+        account = f"{getpass.getuser()}@127.0.0.1:{box.port}"
+        fingerprint = subprocess.check_output(["ssh-keygen", "-lf", box.known_hosts], text=True).split()[1]
+        assert fingerprint in site.run("init", "--vault", f"ssh://{account}/./k3s", expect=10).err
+        checks = site.run("check", "--json", expect=10).json()["checks"]
+        assert [check["subject"] for check in checks if "host key" in check["message"].lower()] == ["vault databases"]
+        page = fill_in(
+            guide("storage-box"), {"u1-sub1@u1-sub1.your-storagebox.de:23": account, "FINGERPRINT": fingerprint}
+        )
+        # The account's first key stands in for its password.
+        script = f"ssh-agent sh -ec 'ssh-add {box.full_key}; {page.blocks[0].text}'"
+        output = site.run_block(replace(page.blocks[0], text=script)).out
+        assert "own disk" not in output
+        assert "the backup was restored in a test" in output
+        assert (
+            box.full_key.with_suffix(".pub").read_text().split()[1]
+            in (box.storage / ".ssh/authorized_keys").read_text()
+        )
 
 
 @pytest.mark.parametrize(("rows", "part"), [(10, "small-sources-1"), (300_000, "database-shop")])

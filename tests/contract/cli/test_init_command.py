@@ -68,7 +68,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
 
 def init(directory: Path, *arguments: str) -> tuple[int, str]:
     """Run ``drkit init`` and return its exit code and output."""
-    result = CliRunner().invoke(app, ["init", "--to", str(directory / "drkit.yaml"), *arguments])
+    result = CliRunner().invoke(app, ["init", "--config-only", "--to", str(directory / "drkit.yaml"), *arguments])
     return result.exit_code, result.output
 
 
@@ -90,9 +90,7 @@ def test_cluster_is_discovered_and_written_without_secrets(
     project |= {"servers": [SERVER], "placement_groups": [], "ssh_keys": [], "volumes": []}
     with hetzner_stub.serving(project) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
-        status, output = init(
-            tmp_path, "--make-passphrase", "--vault", str(tmp_path / "vault"), *ssh_options(host), "--json"
-        )
+        status, output = init(tmp_path, "--vault", str(tmp_path / "vault"), *ssh_options(host), "--json")
     assert status == 0, output
     document = json.loads(output)
     assert [machine["ssh_error"] for machine in document["found"]["machines"]] == ["", ""]
@@ -120,7 +118,7 @@ def test_generated_configuration_passes_drkit_check(
     cluster.objects[CLUSTERS.path].clear()
     cluster.objects[NODES.path].pop(0)  # no k3s runs here, as `drkit check` would see
     file = str(kubeconfig(tmp_path, cluster.url))
-    vault = ["--vault", str(tmp_path / "vault"), "--make-passphrase"]
+    vault = ["--vault", str(tmp_path / "vault")]
     status, output = init(tmp_path, "--kubeconfig", file, *vault, *ssh_options(host))
     assert status == 0, output
     result = CliRunner().invoke(app, ["check", "--config", str(tmp_path / "drkit.yaml"), "--json"])

@@ -75,7 +75,7 @@ FOUND = st.builds(
             load_balancer=TRICKY_TEXT,
             balancer_address=TRICKY_TEXT,
             network=TRICKY_TEXT,
-            zones=st.lists(TRICKY_TEXT, max_size=2).map(tuple),
+            dns=st.lists(TRICKY_TEXT, max_size=2).map(tuple),
         ),
     ),
     vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
@@ -135,7 +135,7 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
     assert (target.servers, target.agents, target.load_balancer) == (["k3s-mgr"], ["k3s-w1"], "k3s-lb")
     assert config.drills.database == "postgres/main-db"
     assert config.drills.token is not None
-    assert config.drills.token.env == "HCLOUD_TOKEN"
+    assert config.drills.token.file == passphrase.with_name("hcloud.token")
 
 
 @pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster(name="k3s")], ids=["reference", "nothing"])
@@ -228,6 +228,7 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
         make_node("k3s-mgr", ["control-plane"], ["192.0.2.10"]),
         make_node("other-name", [], ["192.0.2.11"]),
     ]
+    records = {"@": "192.0.2.11", "node": "192.0.2.11", "mail": "192.0.2.99"}
     ours = {"server_type": {"name": "cax11"}, "image": {"name": "debian-12"}, "private_net": [{"network": 5}]}
     project = {
         "servers": [
@@ -240,9 +241,17 @@ def test_project_resources_are_selected_through_the_cluster_servers() -> None:
             {"name": "k3s-lb", "targets": [{"type": "label_selector", "targets": [{"server": {"id": 2}}]}]},
             {"name": "mail-lb", "targets": [{"type": "server", "server": {"id": 3}}]},
         ],
-        "zones": [{"id": 9, "name": "docfast.example"}, "nonsense"],
+        "zones": [
+            {
+                "id": 9,
+                "name": "docfast.example",
+                "rrsets": [{"name": name, "records": [{"value": value}]} for name, value in records.items()],
+            },
+            "nonsense",
+        ],
     }
-    found = match_project(project, machines)  # type: ignore[arg-type]  # malformed API response
+    hosts = ["docfast.example", "mail.docfast.example"]
+    found = match_project(project, machines, hosts)  # type: ignore[arg-type]  # malformed API response
     assert found == DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "", "k3s-net", ("docfast.example",))
     assert match_project(project, machines[:0]) is None  # type: ignore[arg-type]
 

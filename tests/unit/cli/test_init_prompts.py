@@ -25,7 +25,6 @@ def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
             to=config,
             options=options,
             database="",
-            make_passphrase=False,
             force=False,
             as_json=False,
             no_input=False,

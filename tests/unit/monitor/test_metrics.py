@@ -66,6 +66,7 @@ def sample_status(**overrides: Any) -> ClusterStatus:
     fields = {
         "jobs": jobs,
         "restores": restores,
+        "full_restores": restores,
         "drills": (DrillFacts.of(passed()),),
         "escrow": EscrowFacts(None),
         "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),

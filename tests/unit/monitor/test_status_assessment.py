@@ -378,6 +378,16 @@ def test_activity_shows_the_wal_lag_and_an_unknown_rto() -> None:
     streams = (ContinuousStatus(source="database/a", lag_seconds=31), ContinuousStatus(source="database/b"))
     facts = make_facts(GOOD_POINT, restores=(failed_restore,), continuous=streams)
     activity = dict(status_report.summarize_activity(assess_status(facts)))
-    assert activity["RTO of the last restore"] == "unknown: it was not complete"
+    assert activity["RTO of a full restore"] == "not measured"
     assert (activity["WAL lag of database/a"], activity["WAL lag of database/b"]) == ("31 s", "unknown")
-    assert ("RTO of the last restore", "never") in status_report.summarize_activity(assess_status(make_facts()))
+
+
+def test_many_databases_do_not_hide_the_only_volume() -> None:
+    sources = [source(), *(source(f"database/{number}") for number in range(30)), source("volumes/wiki/pages")]
+    text = "\n".join(status_report.render_status_text(assess_status(make_facts(point(NOON, sources))), brief=True))
+    assert "database/… (26 more)" in text
+    assert "volumes/wiki/pages" in text
+
+
+def test_cluster_that_was_not_adopted_comes_first() -> None:
+    assert assess_status(make_facts(point(NOON), unadopted="r1")).findings[0].hint == "drkit adopt"

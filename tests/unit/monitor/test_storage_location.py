@@ -10,7 +10,6 @@ import pytest
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
 from drkit.common.config.model import Config
-from drkit.common.findings import Severity
 from drkit.service.monitor.cluster_status import (
     AT_RISK,
 )
@@ -58,13 +57,15 @@ def test_next_backup_must_be_scheduled() -> None:
         assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
 
 
-@pytest.mark.parametrize("flaw", [{"missing": ("k3s-token",)}, {"local_file": "/root/b.age"}, {"error": "bad key"}])
+@pytest.mark.parametrize(
+    "flaw",
+    [
+        {"missing": ("k3s-token",)},
+        {"local_file": "/root/b.age"},
+        {"error": "bad key"},
+        {"has_old_config": True},
+        {"was_opened": False},
+    ],
+)
 def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
     assert risks(escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), **flaw)) == ["escrow"]
-
-
-def test_older_configuration_in_the_escrow_is_only_a_note() -> None:
-    result = assess_status(
-        make_facts(GOOD_POINT, escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), has_old_config=True))
-    )
-    assert (finding_keys(result, AT_RISK), finding_keys(result, Severity.NOTE)) == ([], ["escrow"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from datetime import timedelta
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -15,19 +16,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cli.restore_output import format_plan
+from drkit.common.config.sections import ClusterConfig
 from drkit.common.time_axis import GAP_WIDTH, TimeAxis
 from drkit.common.values import to_document
 from drkit.restore import report_output, restore_report
 from drkit.restore.restore_report import AttemptReport, PlanPreview, RestoreReport
-from drkit.service.read_status import read_latest_restores
+from drkit.service.read_status import measures_rto, read_latest_restores
 from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.request import RestoreMode
 from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestorePlan, Step, StepCategory
 from drkit.steps.step_results import StepMessage, StepResult
 from tests.support import html_checks
 from tests.support.builders import NOON
-from tests.support.restore.planning import reference_plan
+from tests.support.restore.planning import config, reference_plan
 from tests.support.restore.step_runner import RESTORE_ID, FakeStep
 
 EVIL = "load <script>alert(1)</script>&\x1b[2J"
@@ -255,3 +258,13 @@ def test_plan_shows_sources_and_dependencies() -> None:
     lines = format_plan(PlanPreview(**dict(_plan())))
     assert "datastore  20260301T030000Z-abc123  5 h" in lines
     assert any(re.search(r"server k3s-w1 .* network$", line) for line in lines)
+
+
+@pytest.mark.parametrize("mode", [RestoreMode.PARTIAL, RestoreMode.DATABASES])
+def test_later_restore_of_a_subset_is_not_the_rto(tmp_path: Path, mode: RestoreMode) -> None:
+    rebuild, settings = _resumed(), config().model_copy(update={"cluster": ClusterConfig(kubeconfig="ssh")})
+    (tmp_path / "spare").mkdir()
+    for number, report in enumerate((rebuild, rebuild.replace(mode=mode))):
+        (tmp_path / f"spare/{number}.json").write_text(json.dumps(to_document(report)))
+    (found,) = read_latest_restores(tmp_path, rebuild.cluster, partial(measures_rto, settings))
+    assert found.mode == rebuild.mode

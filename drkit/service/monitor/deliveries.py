@@ -1,0 +1,99 @@
+"""The record of delivered messages and pings, and whether it shows that a failure would reach the user."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+
+from drkit.backup.recoverability import DAY, longest_interval, max_age
+from drkit.common import state
+from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import SOURCE_GROUPS, Secret
+from drkit.common.errors import ConfigurationError, DrkitError
+from drkit.common.findings import Finding
+from drkit.common.state_files import StateFile
+from drkit.common.text_format import format_age
+from drkit.common.values import Timestamp, Value
+from drkit.service.monitor.job_events import BACKUP
+from drkit.vault.points.archive_names import slug
+
+NOTIFICATION, SWITCH = "notification", "dead man's switch"
+"""The subjects of the findings."""
+RETEST_SECONDS = 7 * DAY
+"""After so long without a message, drkit sends a test message."""
+_MAX_AGE_SECONDS = RETEST_SECONDS + 2 * DAY
+
+
+class Delivery(Value):
+    """The last attempt to reach a URL."""
+
+    at: Timestamp
+    url_sha256: str
+    accepted: bool
+
+
+def last_delivery(cluster: str, setting: str) -> StateFile[Delivery | None]:
+    """Return the record for a setting such as ``notify.urls.0``. Each has a file, so that jobs need no lock."""
+    return StateFile(state.state_dir() / "deliveries" / slug(cluster) / f"{slug(setting)}.json", Delivery, default=None)
+
+
+def record_delivery(cluster: str, setting: str, url: str, now: datetime, *, accepted: bool) -> None:
+    """Record an attempt. A full disk must not hold up the message about it."""
+    with suppress(DrkitError, OSError):
+        last_delivery(cluster, setting).write(Delivery(at=now, url_sha256=_digest(url), accepted=accepted))
+
+
+def backup_switches(config: Config) -> list[str]:
+    """Return the keys of ``notify.ping`` that a backup job uses."""
+    jobs = (f"{BACKUP}/{name}" for name in SOURCE_GROUPS if name in config.vaults.keys() - config.unused_vaults)
+    names = dict.fromkeys(job if job in config.notify.ping else BACKUP for job in jobs)
+    return [name for name in names if name in config.notify.ping]
+
+
+def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
+    """Yield the reasons why a failed job, or the loss of this machine, could go unnoticed."""
+    if config.cluster.kubeconfig == "in-cluster":  # a pod knows only its own job
+        return
+    if config.notify.urls and "failure" in config.notify.on:
+        urls = {f"notify.urls.{number}": secret for number, secret in enumerate(config.notify.urls)}
+        yield from _require_delivery(config, NOTIFICATION, urls, now)
+    else:
+        message = "no notification is set up: you would not hear of a failed backup"
+        yield Finding(subject=NOTIFICATION, message=message, hint="NOTIFY_URL=ntfys://… drkit init")
+    if pings := {f"notify.ping.{name}": config.notify.ping[name] for name in backup_switches(config)}:
+        yield from _require_delivery(config, SWITCH, pings, now)
+    else:
+        message = "there is no dead man's switch: you would not notice if this machine stops"
+        yield Finding(subject=SWITCH, message=message, hint="PING_URL=https://… drkit init")
+
+
+def _require_delivery(config: Config, subject: str, urls: Mapping[str, Secret], now: datetime) -> Iterator[Finding]:
+    problems = {setting: _find_problem(config, setting, secret, now) for setting, secret in urls.items()}
+    if all(problems.values()):
+        reasons = "; ".join(f"{setting} {problem}" for setting, problem in problems.items())
+        yield Finding(subject=subject, message=f"the {subject} may not work: {reasons}", hint="drkit notify --test")
+
+
+def _find_problem(config: Config, setting: str, secret: Secret, now: datetime) -> str:
+    last = last_delivery(config.cluster.name, setting).read()
+    if last is None:
+        return "was never tested"
+    try:
+        if not secret.command and _digest(secrets.fetch(secret, setting)) != last.url_sha256:
+            return "has changed since its test"
+    except ConfigurationError:
+        if secret.file:  # a variable may be set only for the scheduler
+            return "cannot be read"
+    if not last.accepted:
+        return "failed at the last attempt"
+    intervals = (longest_interval(vault.schedule) for vault in config.vaults.values() if vault.schedule)
+    limit = max([_MAX_AGE_SECONDS, *(max_age(interval, 0) for interval in intervals)])
+    age = (now - last.at).total_seconds()
+    return f"was last reached {format_age(age)} ago" if age > limit else ""
+
+
+def _digest(url: str) -> str:
+    return hashlib.sha256(url.encode()).hexdigest()

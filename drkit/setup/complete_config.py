@@ -1,0 +1,231 @@
+"""Add to ``drkit.yaml`` what a safe setup needs. Each function can be repeated, and keeps the user's settings."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pyrage
+
+from drkit.backup.escrow.collect_keys import find_secret_references
+from drkit.backup.escrow.export_bundle import generated_key_path
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.nodes.inventory import cluster_machines
+from drkit.cluster.views.data_views import ClaimView
+from drkit.cluster.views.network_views import IngressView
+from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.workload_views import WORKLOAD_VIEWS
+from drkit.common import state
+from drkit.common.config import loader, secrets
+from drkit.common.config.loader import KeyPath, load_config, update_config
+from drkit.common.config.model import Config
+from drkit.common.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
+from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.redaction import register_secret
+from drkit.common.values import Ref
+from drkit.providers.hetzner import project
+from drkit.service.monitor.job_events import BACKUP
+from drkit.service.monitor.notifier import AppriseServices, register_url_secrets
+from drkit.setup.checks.hetzner_checks import probe_token
+from drkit.setup.config_file import BACKUP_SCHEDULES, make_vault_keys
+from drkit.setup.discover import (
+    PLACEHOLDER_VAULT_URL,
+    SSH_KEY_FILE,
+    TOKEN_FILE,
+    TOKEN_VARIABLE,
+    ingress_urls,
+    match_project,
+)
+from drkit.sources.kinds import KINDS, discover_sources
+from drkit.steps.source_discovery import start_discovery
+from drkit.vault.points.archive_names import slug
+
+Changes = dict[KeyPath, Any]
+Ask = Callable[[str], bool]
+"""Puts a question to the user, whose default answer is yes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetupChoices:
+    """What only the user knows; see ``drkit init --help``. An empty value changes nothing."""
+
+    offsite: bool = False
+    external_schedule: bool = False
+    spares: tuple[str, ...] = ()
+    dns_command: str = ""
+    manual_traffic: bool = False
+    token: str = field(default="", repr=False)
+    notify_url: str = field(default="", repr=False)
+    ping_url: str = field(default="", repr=False)
+
+
+def relocate_vaults(file: Path, location: str) -> Iterator[str]:
+    """Send future backups to ``location`` instead of this machine's disk, and yield what has changed."""
+    config, changes = load_config(file), Changes()
+    urls = {name: f"{location.rstrip('/')}/{name}" for name in SOURCE_GROUPS if name in config.vaults}
+    moved = {name: config.vaults[name] for name, url in urls.items() if config.vaults[name].url != url}
+    for name, vault in moved.items():
+        if vault.is_remote and not vault.url.startswith(PLACEHOLDER_VAULT_URL):
+            raise UsageError(f"--vault: {file} already uses {vault.url}", "for another setup, add --to FILE")
+        changes |= {("vaults", name, "url"): urls[name], ("vaults", name, "offsite"): None}
+        login = {"key": SSH_KEY_FILE.format(vault=name), "known_hosts": "known_hosts"}
+        changes["vaults", name, "ssh"] = login if location.startswith("ssh://") else None
+    if moved:
+        make_vault_keys(file.parent, location, list(urls))
+    update_config(file, changes)
+    for name, vault in moved.items():
+        yield f"vault {name}: {urls[name]}" + ("" if vault.is_remote else f"; earlier backups stay in {vault.url}")
+
+
+def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
+    """Add schedules and a key for the escrow bundle."""
+    config, changes = load_config(file), Changes()
+    if choices.offsite:
+        changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
+    if choices.external_schedule:
+        changes["schedule", "external"] = True
+    elif not config.schedule.external:
+        changes |= {("vaults", name, "schedule"): BACKUP_SCHEDULES[name] for name in config.unscheduled_vaults}
+    if not config.escrow.recipients:
+        key = generated_key_path(config, file)
+        if not key.exists():  # an existing one may open earlier bundles
+            state.write_durably(key, f"{pyrage.x25519.Identity.generate()}\n")
+        identity = pyrage.x25519.Identity.from_str(secrets.fetch(Secret(file=key), "escrow key"))
+        changes["escrow", "recipients"] = [str(identity.to_public())]
+        yield f"key for the escrow bundle: {key}"
+    update_config(file, changes)
+
+
+def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
+    """Store the URLs in files, where the scheduler finds them. They replace those of an earlier ``drkit init``."""
+    config = load_config(file)
+    prefix = slug(config.cluster.name)
+    if url := choices.notify_url:
+        AppriseServices([register_url_secrets(register_secret(url))])  # an invalid URL would stop the scheduler
+        stored = _store(file, f"{prefix}.notify-url", url)
+        others = [item for item in _written(file, "notify", "urls") if item not in (stored, {"env": "NOTIFY_URL"})]
+        update_config(file, {("notify", "urls"): [*others, stored]})
+        if "failure" not in config.notify.on:
+            update_config(file, {("notify", "on"): ["failure", *config.notify.on]})
+        yield f"stored: {stored['file']}"
+    if url := choices.ping_url:
+        if not register_secret(url).startswith(("http://", "https://")):
+            raise ConfigurationError("PING_URL: expected a URL that starts with https://")
+        stored = _store(file, f"{prefix}.ping-url", url)
+        update_config(file, {("notify", "ping", BACKUP): stored})
+        yield f"stored: {stored['file']}"
+
+
+def add_sources(file: Path, ask: Ask) -> Iterator[str]:
+    """Add a dump for each known database in a pod, and then each claim that no source covers."""
+    discovery = start_discovery(load_config(file))
+    if (api := discovery.api) is None:
+        return
+    names = [source.name for source in discover_sources(discovery)]
+    workloads = [workload for view in WORKLOAD_VIEWS for workload in view.read_all(api) if workload.replicas]
+    for workload in workloads:
+        for suggestion in filter(None, (kind.suggest_dump(workload, names) for kind in KINDS.values())):
+            if ask(f"{workload.ref}: {suggestion.reason}. Back it up with a dump?"):
+                _append(file, suggestion.settings)
+                names += [entry.source for entry in load_config(file).command_sources]
+                yield f"added: a dump of {workload.ref}"
+    discovery = start_discovery(load_config(file))
+    sources = discover_sources(discovery)
+    uncovered = {
+        Ref(item.namespace, item.claim) for kind in KINDS.values() for item in kind.find_uncovered(discovery, sources)
+    }
+    claims = [str(claim.ref) for claim in ClaimView.read_all(api) if claim.ref in uncovered and claim.mode != "Block"]
+    if claims and ask(f"Back up the files of {', '.join(claims)}?"):
+        _append(file, {"volumes": [{"claim": claim} for claim in claims]})
+        yield f"added: the files of {', '.join(claims)}"
+
+
+def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
+    """Add the target for a rebuild, and the way in which it gets the traffic."""
+    config = load_config(file)
+    if not config.cluster.is_configured:
+        return
+    api = connect_cluster(config.cluster)
+    machines = cluster_machines(config.cluster, api)
+    hosts = [urlsplit(url).netloc for url in ingress_urls(IngressView.read_all(api) if api else ())]
+    name = NEW_CLUSTER if choices.spares else next(iter(config.rebuild_targets), NEW_CLUSTER)
+    if choices.spares:
+        update_config(file, _spare_settings(config, machines, choices.spares))
+    elif name not in config.targets or config.targets[name].provider == "hetzner":
+        update_config(file, _hetzner_settings(file, name, choices.token, machines, hosts))
+    if name not in load_config(file).targets:
+        return
+    if choices.manual_traffic:
+        update_config(file, {("targets", name, "manual_traffic"): True})
+    if choices.dns_command:
+        entries = _dns_entries(_written(file, "targets", name, "dns") or hosts, choices.dns_command)
+        update_config(file, {("targets", name, "dns"): entries})
+    if (target := load_config(file).targets[name]) != config.targets.get(name):
+        names = ", ".join(entry if isinstance(entry, str) else entry.name for entry in target.dns)
+        yield f"target {name}: provider {target.provider or 'ssh'}" + (
+            names and f"; a rebuild changes the DNS of {names}"
+        )
+
+
+def _spare_settings(config: Config, machines: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
+    if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_servers:
+        raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own servers", "omit --spare")
+    nodes = sorted(machines, key=lambda node: not node.is_server)
+    if len(addresses) != len(nodes):
+        raise UsageError(f"--spare: expected one address for each of {', '.join(node.name for node in nodes)}")
+    hosts = [{"name": node.name, "address": address} for node, address in zip(nodes, addresses, strict=True)]
+    count = sum(node.is_server for node in nodes)
+    settings = {"provider": "ssh", "servers": hosts[:count], "agents": hosts[count:]}
+    return {("targets", NEW_CLUSTER, key): value for key, value in settings.items()}
+
+
+def _hetzner_settings(file: Path, name: str, token: str, machines: Sequence[NodeView], hosts: Sequence[str]) -> Changes:
+    """Leave out servers, network and load balancer: a restore takes them from the backup."""
+    if not token:
+        return {}
+    config = load_config(file)
+    probe_token(register_secret(token), TOKEN_VARIABLE, needs_write=True)
+    found = match_project(project.read_project(token, project.cloud_endpoint()), machines, hosts)
+    if found is None:
+        raise ConfigurationError(
+            f"{TOKEN_VARIABLE}: no server of its project belongs to the cluster", "check the token"
+        )
+    settings: Changes = {("targets", name, "provider"): "hetzner", ("targets", name, "dns"): list(found.dns)}
+    tokens: list[KeyPath] = [("cluster", "token"), ("targets", name, "token")]
+    written = loader.read_settings(loader.read_config_text(file), [*settings, *tokens])
+    replaced = (Secret(env=TOKEN_VARIABLE), Secret(file=file.with_name(TOKEN_FILE)))
+    tokens = [path for path in tokens if written[path] is None]
+    tokens += [
+        item.config_path
+        for item in find_secret_references(config)
+        if item.value in replaced and item.config_path[0] != "vaults"
+    ]
+    changes = {path: value for path, value in settings.items() if value and written[path] is None}
+    return changes | {path: _store(file, TOKEN_FILE, token) for path in tokens}
+
+
+def _dns_entries(entries: Sequence[Any], command: str) -> list[dict[str, Any]]:
+    program = shutil.which(command)
+    if program is None:
+        raise UsageError(f"--dns-command {command}: no such program")
+    if not entries:
+        raise UsageError("--dns-command: no Ingress has a host", "without public traffic: drkit init --manual-traffic")
+    names = dict.fromkeys(entry if isinstance(entry, str) else entry["name"] for entry in entries)
+    return [{"name": name, "command": [str(Path(program).absolute())]} for name in names]
+
+
+def _store(file: Path, name: str, secret: str) -> dict[str, str]:
+    state.write_durably(file.with_name(name), f"{secret}\n")
+    return {"file": name}
+
+
+def _written(file: Path, *path: str) -> list[Any]:
+    return loader.read_settings(loader.read_config_text(file), [path])[path] or []
+
+
+def _append(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
+    update_config(file, {(key,): [*_written(file, key), *entries] for key, entries in lists.items()})

@@ -1,0 +1,103 @@
+"""The second half of ``drkit init``: complete the configuration, and do what ``drkit status`` still misses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from drkit.backup.backup_run import BackupRequest, backup
+from drkit.backup.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
+from drkit.backup.escrow.renew_bundle import renew_bundle
+from drkit.backup.verify_run import VerifyRequest, verify
+from drkit.common import process
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import load_config, read_config_text
+from drkit.common.errors import DrkitError, VerificationFailed
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import Reporter
+from drkit.service.monitor.deliveries import assess_deliveries
+from drkit.service.monitor.notifier import Notifier
+from drkit.service.read_status import read_status
+from drkit.service.schedule.install_service import install_schedule
+from drkit.setup.checks.hetzner_checks import check_token_scope
+from drkit.setup.complete_config import Ask, SetupChoices, add_basics, add_notification, add_sources, add_target
+from drkit.setup.discover import TOKEN_FILE
+from drkit.vault.site import Site, open_site
+
+SOURCES = "sources"
+"""The subject of the findings about added sources."""
+_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
+
+
+def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
+    """Add what is missing to the configuration. A part that fails does not stop the others."""
+    yield from _attempt("configuration", add_basics(file, choices))
+    yield from _attempt("notification", add_notification(file, choices))
+    yield from _attempt(SOURCES, add_sources(file, ask))
+    target = list(_attempt("target", add_target(file, choices)))
+    yield from target
+    if choices.token and not any(step.is_failure for step in target) and file.with_name(TOKEN_FILE).exists():
+        yield check_token_scope(load_config(file), choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
+
+
+def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterator[Finding]:
+    """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
+
+    Raises:
+        DrkitError: nothing could be backed up.
+    """
+    site = open_site(file, claim_name=True)
+    if has_new_sources or _needs_backup(site, reporter):
+        report = backup(site, BackupRequest(), lambda _: None, reporter)
+        if report.has_failures:
+            yield Finding(subject="backup", message="the backup is incomplete", hint="drkit check")
+        else:
+            yield Finding(severity=Severity.OK, subject="backup", message=f"backed up as {report.id}")
+        site = open_site(file)  # the first backup has created the signing key
+        yield from _attempt("verification", _verify(site, reporter))
+    yield from _attempt("escrow", _export_bundle(site))
+    yield from _attempt("notification", _send_test(site, reporter))
+    schedule = install_schedule(site.config, file)
+    yield schedule.replace(severity=Severity.WARNING) if schedule.is_failure else schedule
+
+
+def _needs_backup(site: Site, reporter: Reporter) -> bool:
+    status, _ = read_status(site, reporter)
+    return any(finding.is_failure and finding.subject.startswith(_FIXED_BY_A_BACKUP) for finding in status.findings)
+
+
+def _attempt(subject: str, messages: Iterator[str]) -> Iterator[Finding]:
+    try:
+        for message in messages:
+            yield Finding(severity=Severity.OK, subject=subject, message=message)
+    except DrkitError as error:
+        process.check_interrupt()
+        yield Finding.from_error(error, subject)
+    except (OSError, process.DeadlineExceeded) as error:
+        yield Finding(subject=subject, message=str(error))
+
+
+def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
+    report = verify(site, VerifyRequest(deep=True), reporter)
+    if report.error:
+        raise report.error
+    for failure in report.failures[:1]:
+        raise VerificationFailed(f"{failure.subject}: {failure.message}", "drkit verify --deep")
+    if report.verified:
+        yield "the backup was restored in a test"
+
+
+def _export_bundle(site: Site) -> Iterator[str]:
+    config, key = site.config, generated_key_path(site.config, site.file)
+    identity, last = key if key.exists() else None, last_export(config.cluster.name).read()
+    if (identity and last and not last.opened) or compare_escrow(config, read_config_text(site.file)).is_failure:
+        bundle = site.file.parent / default_bundle_path(config)
+        renew_bundle(config, site.file, bundle, identity)
+        yield f"escrow bundle{', opened in a test' if identity else ''}: {bundle}"
+
+
+def _send_test(site: Site, reporter: Reporter) -> Iterator[str]:
+    config, clock = site.config, SystemClock()
+    if config.notify.urls and any(assess_deliveries(config, clock.now())):
+        Notifier(config, clock, reporter).send_test()
+        yield "sent a test message: make sure that it has arrived"

@@ -1,0 +1,127 @@
+"""From ``drkit init`` to SAFE without an edit: a real API server and Borg, and the stand-in for Hetzner."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from drkit.common.config.loader import find_config, load_config, update_config
+from drkit.setup.complete_config import add_sources
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from tests.contract.hetzner.test_api_rules import find_resource
+from tests.e2e.test_adoption import Machine, drkit
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import create_old_cluster
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.http_sink import sink
+from tests.support.lab.planes import Plane, plane
+
+pytestmark = pytest.mark.slow
+
+INIT = ("init", "--vault", "backups", "--offsite", "--external-schedule", "--ssh-key", "key")
+
+
+def risks() -> dict[str, str]:
+    findings = json.loads(drkit("status", "--json", expect=24).stdout)["findings"]
+    return {finding["subject"]: finding["hint"] for finding in findings if finding["severity"] != "note"}
+
+
+def take_escrow_away() -> None:
+    for file in find_config(None).parent.glob("*.escrow*"):
+        file.rename(file.name)
+
+
+def add_claim(cluster: Plane, name: str, path: Path, **spec: str) -> None:
+    size, access = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"], **spec}
+    volume = {"capacity": size, "hostPath": {"path": str(path)}, "claimRef": {"namespace": "default", "name": name}}
+    claim = {"resources": {"requests": size}, "volumeName": name}
+    cluster.api.create("/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": access | volume})
+    cluster.api.create(
+        "/api/v1/namespaces/default/persistentvolumeclaims", {"metadata": {"name": name}, "spec": access | claim}
+    )
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Plane]:
+    machine = Machine(tmp_path / "unused", "", monkeypatch)
+    machine.use_home(tmp_path)
+    machine.use_directory_node()
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "key"], check=True)
+    with plane() as running, sink() as receiver:
+        metadata = {"name": "k3s-w1", "labels": {"node-role.kubernetes.io/control-plane": "true"}}
+        status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
+        running.api.create("/api/v1/nodes", {"metadata": metadata, "status": status})
+        running.kubectl("create", "ingress", "web", "--rule=localhost/=web:80")
+        monkeypatch.setenv("KUBECONFIG", str(running.running.kubeconfig))
+        monkeypatch.setenv("NOTIFY_URL", f"json://{receiver.address}/message")
+        monkeypatch.setenv("PING_URL", f"http://{receiver.address}/ping")
+        monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
+        yield running
+
+
+@pytest.fixture
+def api() -> Iterator[HetznerStandIn]:
+    with serve_api(MemoryBackend(), TOKEN) as running:
+        yield running
+
+
+def test_cluster_at_hetzner(
+    cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_old_cluster(api)
+    find_resource(api, "servers", "k3s-w1")["private_net"][0]["ip"] = "127.0.0.1"
+    (tmp_path / "k3s-w1/srv/pages").mkdir()
+    add_claim(cluster, "pages", Path("/srv/pages"))
+    monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
+    monkeypatch.setenv("HCLOUD_TOKEN", api.read_only_token)
+    assert "Read & Write" in drkit(*INIT, expect=16).stderr
+    monkeypatch.setenv("HCLOUD_TOKEN", api.token)
+    output, file = drkit(*INIT).output, find_config(None)
+    for variable in ("HCLOUD_TOKEN", "NOTIFY_URL", "PING_URL"):
+        assert os.environ[variable] not in output + file.read_text()
+        monkeypatch.delenv(variable)
+    assert list(risks()) == ["escrow", "escrow/key"]
+    take_escrow_away()
+    text, again = file.read_text(), drkit(*INIT).stdout
+    assert "k3s: SAFE" in again
+    assert "volumes/default/pages" in again
+    assert ("backed up as" in again, file.read_text()) == (False, text)
+    plan = drkit("restore", "--escrow", "k3s.escrow.age", "--to", "new-cluster", "--plan").stdout
+    assert " balancer: " in plan
+    assert " dns: " in plan
+
+    update_config(file, {("targets", "new-cluster", "token"): {"env": "HCLOUD_TOKEN"}})
+    assert risks()["restore to new-cluster"] == "HCLOUD_TOKEN=… drkit init"
+    update_config(file, {("targets",): None})
+    monkeypatch.setenv("HCLOUD_TOKEN", api.token)
+    drkit("init")
+    take_escrow_away()
+    drkit("status")
+
+
+def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
+    assert "there is no target new-cluster" in drkit(*INIT).stdout
+    assert "would not move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
+    assert "the traffic will not move" in drkit("restore", "--to", "new-cluster", "--plan").stdout
+    drkit("init", "--dns-command", "true")
+    take_escrow_away()
+    drkit("status")
+    assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
+
+    add_claim(cluster, "db", Path("/srv/db"))
+    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
+    cluster.kubectl("create", "deployment", "db", "--image=mariadb:11")
+    container = {"name": "mariadb", "volumeMounts": [{"name": "data", "mountPath": "/var/lib/mysql"}]}
+    pod = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}
+    cluster.kubectl("patch", "deployment", "db", "-p", json.dumps({"spec": {"template": {"spec": pod}}}))
+    file = find_config(None)
+    assert not list(add_sources(file, lambda _: False))
+    # No pod runs, so nothing shows that the dump covers the claim.
+    assert list(add_sources(file, lambda _: True)) == ["added: a dump of default/db", "added: the files of default/db"]
+    assert not list(add_sources(file, lambda _: True))
+    assert load_config(file).command_sources[0].preset == "mariadb"
