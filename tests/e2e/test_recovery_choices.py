@@ -18,6 +18,7 @@ from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
+from drkit.sources.postgres.scratch.server import ScratchSeed
 from drkit.sources.postgres.wal import replication, wal_streams
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
 from drkit.sources.postgres.wal.wal_recovery import recover
@@ -328,3 +329,10 @@ def test_a_login_that_works_only_for_its_own_database_is_enough(history: ServerH
     history.sql("select pg_reload_conf()")
     until(lambda: history.sql("select pg_conf_load_time()") > loaded, every=0.05)
     assert not history.wal.back_up()["shop"].error
+
+
+def test_a_replay_that_hangs_has_a_deadline(history: ServerHistory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ScratchSeed, "prepare", lambda *_: "exec sleep 600")
+    monkeypatch.setattr(type(history.site.config), "stall_seconds", lambda *_: 1.0)
+    with pytest.raises(DrkitError, match="the recovery did not end within 1 s"):
+        history.restored()

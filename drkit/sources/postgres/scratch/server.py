@@ -12,7 +12,7 @@ from pathlib import Path
 from drkit.cluster.sql.connection import Dsn
 from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
-from drkit.common.errors import VerificationFailed
+from drkit.common.errors import PreflightFailed, VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
 from drkit.common.waiting import poll
 from drkit.sources.postgres.scratch.locales import prepare_substitutes
@@ -56,7 +56,6 @@ _RECOVERY_SETTINGS = {
     "ident_file": "/dev/null",
     "config_file": "/dev/null",
 }
-_RECOVERY_SECONDS = 24 * 3600.0
 _LOG_BYTES = 16 * 1024
 _BLOCK = 1024 * 1024
 
@@ -126,6 +125,8 @@ class ScratchSeed:
     """Creates ``FULL``, ``SEGMENTS`` and possibly ``INCREMENTAL`` in the given directory."""
     settings: Mapping[str, str]
     superuser: str
+    seconds: float
+    """How long the replay may take."""
     locales: Sequence[str] = ()
 
     def prepare(self, directory: Path, sockets: Path, *, copy_to: str = "") -> str:
@@ -154,6 +155,7 @@ class ScratchSeed:
 
         Raises:
             VerificationFailed: the recovery failed. The message ends with the server's log.
+            PreflightFailed: the recovery did not end in time.
         """
         from psycopg import conninfo, pq  # noqa: PLC0415 - slow to import
 
@@ -174,7 +176,12 @@ class ScratchSeed:
                 return False
             return True if pq.PGconn.ping(address.encode()) == pq.Ping.OK else None
 
-        if poll(is_ready, until=lambda ready: ready is not None, seconds=_RECOVERY_SECONDS, interval=0.05):
+        ready = poll(is_ready, until=lambda ready: ready is not None, seconds=self.seconds, interval=0.05)
+        if ready is None:
+            raise PreflightFailed(
+                f"the recovery did not end within {self.seconds:.0f} s", "raise stall_timeout in drkit.yaml"
+            )
+        if ready:
             return replace(scratch, user=self.superuser)
         lines = _read_log(log, max(0, log.stat().st_size - _LOG_BYTES)).splitlines()
         reason = "\n".join(line for line in lines if "the database system is" not in line and "DETAIL" not in line)

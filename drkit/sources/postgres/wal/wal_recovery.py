@@ -152,7 +152,15 @@ class _Recovery:
         if self._server.major >= 17:  # noqa: PLR2004 - since then, a trigger can refuse logins
             settings["event_triggers"] = "off"
         locales = (*self._server.locales, *self._after.server.locales)
-        return ScratchSeed(fetch=self._fetch, settings=settings, superuser=self._server.superuser, locales=locales)
+        base_bytes = sum(record.size for record in self._window.records if record.name == self._window.base.parent)
+        size = base_bytes + self._window.record.size + max(0, self._after.lsn - self._window.base.start.lsn)
+        return ScratchSeed(
+            fetch=self._fetch,
+            seconds=self._archive.config.stall_seconds(size),
+            settings=settings,
+            superuser=self._server.superuser,
+            locales=locales,
+        )
 
     def _fetch(self, directory: Path) -> None:
         segments, mark, first = directory / SEGMENTS, self._after, self._window.base.start.segment
