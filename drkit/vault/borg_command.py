@@ -253,7 +253,7 @@ def remote_shell(ssh: VaultSsh) -> str:
 
 @dataclass(frozen=True)
 class _Rule:
-    """The error for a set of exit statuses or of substrings in stderr."""
+    """The error for a set of exit statuses or of regular expressions in stderr."""
 
     error: type[errors.DrkitError]
     message: str
@@ -262,7 +262,7 @@ class _Rule:
     patterns: tuple[str, ...] = ()
 
     def applies(self, status: int, text: str) -> bool:
-        return status in self.statuses or any(pattern in text for pattern in self.patterns)
+        return status in self.statuses or any(re.search(pattern, text) for pattern in self.patterns)
 
 
 _RULES = (
@@ -321,7 +321,7 @@ _RULES = (
         errors.VaultUnreachable,
         "refused the login",
         "check the vault's ssh.key and the server's authorized_keys",
-        patterns=("Permission denied (", "Too many authentication failures"),
+        patterns=(r"Permission denied \(", "Too many authentication failures"),
     ),
     _Rule(
         errors.VaultUnreachable,
@@ -335,6 +335,7 @@ _RULES = (
             "timed out",
             "Connection reset by",
             "kex_exchange_identification",
+            r"Connection closed by \S+ port \d+",  # before the login
         ),
     ),
     _Rule(

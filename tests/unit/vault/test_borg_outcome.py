@@ -51,6 +51,7 @@ def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: t
         ("Remote: ssh: connect to host box port 23: Connection refused", errors.VaultUnreachable),
         ("Remote: ssh: Could not resolve hostname box", errors.VaultUnreachable),
         ("Remote: kex_exchange_identification: read: reset", errors.VaultUnreachable),
+        ("Connection closed by 192.0.2.7 port 23", errors.VaultUnreachable),
         ("Connection closed by remote host", errors.VaultConnectionLost),
         ("OSError: [Errno 28] No space left on device", errors.VaultFull),
         ("Remote: OSError: [Errno 122] Disk quota exceeded", errors.VaultFull),
