@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 SSH_PORT = 22
 _SCAN_SECONDS = 15
 _KEY_LINE_FIELDS = 3
+_KEY_TYPES = "ed25519,ecdsa,rsa"
+"""Each takes a connection without a login, which sshd counts against the client (sshd_config, PerSourcePenalties)."""
 
 
 @dataclass(frozen=True)
@@ -64,8 +66,9 @@ def _host_and_port(url: str) -> tuple[str, int]:
 def scan_host_keys(url: str) -> tuple[HostKey, ...]:
     """Return the keys that the host offers; none if it is unreachable."""
     host, port = _host_and_port(url)
+    argv = ["ssh-keyscan", "-t", _KEY_TYPES, "-T", "10", "-p", str(port), host]
     try:
-        result = process.run(["ssh-keyscan", "-T", "10", "-p", str(port), host], deadline=_SCAN_SECONDS)
+        result = process.run(argv, deadline=_SCAN_SECONDS)
     except (OSError, process.DeadlineExceeded):
         return ()
     return parse_host_keys(result.stdout.decode(errors="replace"))

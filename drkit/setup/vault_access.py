@@ -10,11 +10,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
-from drkit.common import host_keys
+from drkit.common import host_keys, process
+from drkit.common.config.loader import load_config
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
 from drkit.vault.site import open_site
+from drkit.vault.ssh_multiplexer import shared_connection
 
 
 def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, upload: bool) -> None:
@@ -23,38 +25,40 @@ def connect_vaults(file: Path, fingerprint: str, ask: Callable[[str], bool], *, 
     Raises:
         VaultUnreachable: the host key is not trusted, or the login fails.
     """
-    config = open_site(file).config
-    for name, vault in config.vaults.items():
-        if not vault.is_remote or name in config.derived_vaults:
-            continue
+    config = load_config(file)
+    remote = {
+        name: vault for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults
+    }
+    for name, vault in remote.items():
         if not host_keys.known_host_keys(vault.url, vault.ssh):
-            _trust_host(vault, fingerprint, ask)
-        try:
-            _log_in(file, name)
-        except VaultUnreachable as error:
-            if "refused the login" not in error.message or vault.ssh.key != file.with_name(
-                SSH_KEY_FILE.format(vault=name)
-            ):
-                raise
-            if not (upload or ask(f"Log in to {urlsplit(vault.url).netloc}, and add drkit's append-only keys?")):
-                error.hint = "add drkit's keys with your own login: drkit init --upload-keys"
-                raise
+            host_keys.accept_host_key(vault.url, vault.ssh, fingerprint or _confirm_host_key(vault, ask))
+        if vault.ssh.key == file.with_name(SSH_KEY_FILE.format(vault=name)) and _is_refused(vault):
+            account = urlsplit(vault.url).netloc
+            if not (upload or ask(f"Log in to {account}, and add drkit's append-only keys?")):
+                hint = "add drkit's keys with your own login: drkit init --upload-keys"
+                raise VaultUnreachable(f"{account} refused the login", hint)
             _upload_keys(vault, file.with_name(AUTHORIZED_KEYS_FILE))
-            _log_in(file, name)
+    site = open_site(file)
+    for name in remote:
+        with suppress(NoRepository):
+            site.vaults[name].info()
 
 
-def _log_in(file: Path, name: str) -> None:
-    with suppress(NoRepository):
-        open_site(file).vaults[name].info()
+def _is_refused(vault: VaultConfig) -> bool:
+    """Try exactly one login. By default, sshd blocks a client after three failures (PerSourcePenalties)."""
+    return "Permission denied" in shared_connection(vault.url, vault.ssh).connection_error()
 
 
-def _trust_host(vault: VaultConfig, fingerprint: str, ask: Callable[[str], bool]) -> None:
-    for key in sorted(host_keys.scan_host_keys(vault.url), key=lambda key: key.kind != "ssh-ed25519")[:1]:
-        offer = f"{urlsplit(vault.url).hostname} has the host key {key.fingerprint}"
-        if not (fingerprint or ask(f"{offer}. Is that the one that its provider shows?")):
-            hint = f"if its provider shows the same: drkit init --accept-host-key {key.fingerprint} --upload-keys"
-            raise HostKeyError(f"{offer}, which is unknown", hint)
-        host_keys.accept_host_key(vault.url, vault.ssh, fingerprint or key.fingerprint)
+def _confirm_host_key(vault: VaultConfig, ask: Callable[[str], bool]) -> str:
+    keys = host_keys.scan_host_keys(vault.url)
+    if not keys:
+        raise VaultUnreachable(f"{vault.url} cannot be reached", "check address, port and network")
+    fingerprint = min(keys, key=lambda key: key.kind != "ssh-ed25519").fingerprint
+    offer = f"{urlsplit(vault.url).hostname} has the host key {fingerprint}"
+    if not ask(f"{offer}. Is that the one that its provider shows?"):
+        hint = f"if its provider shows the same: drkit init --accept-host-key {fingerprint} --upload-keys"
+        raise HostKeyError(f"{offer}, which is unknown", hint)
+    return fingerprint
 
 
 def _upload_keys(vault: VaultConfig, keys: Path) -> None:
@@ -68,8 +72,9 @@ def _upload_keys(vault: VaultConfig, keys: Path) -> None:
     with TemporaryDirectory() as home:
         Path(home, ".ssh").mkdir()
         env = os.environ | {"HOME": home}
-        result = subprocess.run(argv, env=env, stdout=subprocess.DEVNULL, check=False)
+        result = subprocess.run(argv, env=env, capture_output=True, text=True, errors="replace", check=False)
     if result.returncode:
         raise VaultUnreachable(
-            f"cannot upload the keys to {url.netloc}", f"add the lines of {keys} to .ssh/authorized_keys there"
+            f"cannot upload the keys to {url.netloc}\n{process.tail(result.stderr)}",
+            f"add the lines of {keys} to .ssh/authorized_keys there",
         )

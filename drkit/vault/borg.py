@@ -29,7 +29,7 @@ from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, repository_id_file
-from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
+from drkit.vault.ssh_multiplexer import shared_connection
 from drkit.vault.vault import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 
 _log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class BorgVault:
             repository_id_file(self.identity),
             repository.key_file,
         )
-        self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
+        self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._creations: dict[str, ArchiveCreation] = {}
         self._imports: dict[str, ArchiveImport] = {}
         self._prefetched: dict[tuple[str, str], Extraction] = {}
@@ -139,11 +139,6 @@ class BorgVault:
         view = copy.copy(self)
         view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
-
-    def share_connection(self, connections: SshConnections) -> None:
-        """Use the same SSH connection as the other vaults with this account and key."""
-        if self._ssh is not None:
-            self._ssh = connections.get(self.repository.url, self.repository.ssh)
 
     def connect_in_background(self) -> None:
         if self._ssh is not None:
@@ -465,8 +460,6 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
     for name, settings in config.vaults.items():
         passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
         opened[name] = BorgVault(name, repository_from_config(settings, pruning=pruning), passphrase)
-    connections = SshConnections()
     for vault in opened.values():
-        vault.share_connection(connections)
         vault.connect_in_background()
     return opened

@@ -53,6 +53,13 @@ class Multiplexer:
                 self._start_master(self._directory)
             return self._directory
 
+    def forget_failure(self) -> None:
+        """Try again at the next use if the connection has ended. Servers block clients that retry at every call."""
+        with self._lock:
+            if self._master is not None and self._master.poll() is not None:
+                process.stop(self._master)
+                self._master = None
+
     def shell(self, delay: SshDelay | None = None) -> str:
         """Return an SSH command that first waits for the shared connection; see ``drkit.vault.ssh_wrapper``.
 
@@ -84,6 +91,7 @@ class Multiplexer:
         socket = directory / _SOCKET
         if len(str(socket)) >= _MAX_SOCKET_PATH:
             return
+        socket.unlink(missing_ok=True)  # a killed ssh leaves it behind
         argv = [*shlex.split(self._base_command), "-M", "-N", "-S", str(socket), *self._target]
         # Errors are discarded here, because the unshared connection that is tried next reports them.
         self._master = master = process.spawn(
@@ -108,14 +116,14 @@ class Multiplexer:
         if self._master is not None:
             process.stop(self._master)
         self._cleanup.close()
+        self._master = self._directory = None
 
 
-class SshConnections:
-    """One shared connection for each account and key. A Storage Box accepts only ten connections."""
+_by_login: dict[tuple[str, str], Multiplexer] = {}
 
-    def __init__(self) -> None:
-        self._by_login: dict[tuple[str, str], Multiplexer] = {}
 
-    def get(self, url: str, ssh: VaultSsh) -> Multiplexer:
-        """Return the connection for a repository. It is opened on first use."""
-        return self._by_login.setdefault((urlsplit(url).netloc, ssh.model_dump_json()), Multiplexer(url, ssh))
+def shared_connection(url: str, ssh: VaultSsh) -> Multiplexer:
+    """Return this process's one connection for an account and key. A Storage Box accepts only ten connections."""
+    connection = _by_login.setdefault((urlsplit(url).netloc, ssh.model_dump_json()), Multiplexer(url, ssh))
+    connection.forget_failure()
+    return connection

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from drkit.backup.escrow.bundle import MissingItem
@@ -86,12 +86,14 @@ def verify_bundle(file: Path, identity: Path) -> VerifiedBundle:
         DrkitError: a vault cannot be reached with the bundle's SSH key and host keys.
     """
     escrow = decrypt_bundle(file, identity)
-    with load_config_in_memory(escrow) as config:
+    with load_config_in_memory(escrow) as config, ExitStack() as connections:
+        vaults = open_vaults(config)
+        for vault in vaults.values():
+            connections.callback(vault.disconnect)
         cluster = archive_names.slug(config.cluster.name)
         verifier = Verifier(frozenset(config.trusted_keys) | escrow.public_keys)
         checks = [
-            _check_vault(vault, escrow.borg_keys.get(name, ""), cluster, verifier)
-            for name, vault in open_vaults(config).items()
+            _check_vault(vault, escrow.borg_keys.get(name, ""), cluster, verifier) for name, vault in vaults.items()
         ]
     for check in checks:
         expected = escrow.newest_points.get(check.vault, "")

@@ -23,7 +23,6 @@ from drkit.sources.kinds import KINDS
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.site import open_site
-from drkit.vault.ssh_multiplexer import SshConnections
 
 _SELF_TEST_SECONDS = 60.0
 
@@ -46,17 +45,17 @@ class CheckReport(Value):
 
 def run_all_checks(config: Config, file: Path) -> CheckReport:
     """Run all checks and return the results in the order in which a backup depends on them."""
-    check_runner, connections = CheckRunner(), SshConnections()
+    check_runner = CheckRunner()
     basic_checks = [
         CheckSpec("borg", _check_borg, timeout_exit_code=PreflightFailed.exit_code),
-        *vault_checks.repository_checks(config, connections),
+        *vault_checks.repository_checks(config),
         CheckSpec("signing key", partial(_check_signing_key, config)),
     ]
     running_basic = check_runner.start(basic_checks)
     running_other = check_runner.start(
         [
             *(check for kind in KINDS.values() for check in kind.checks(config)),
-            *vault_checks.storage_checks(config, connections),
+            *vault_checks.storage_checks(config),
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),
             *hetzner_checks.target_checks(config),

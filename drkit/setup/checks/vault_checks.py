@@ -23,7 +23,7 @@ from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
-from drkit.vault.ssh_multiplexer import SshConnections
+from drkit.vault.ssh_multiplexer import shared_connection
 
 MAX_SKEW_SECONDS = 2.0
 """Too small to affect leases or the order of recovery points."""
@@ -87,12 +87,12 @@ class DiskSpace:
         return f"{self.free / _GIB:.1f} of {self.total / _GIB:.1f} GiB free"
 
 
-def repository_checks(config: Config, connections: SshConnections) -> list[CheckSpec]:
+def repository_checks(config: Config) -> list[CheckSpec]:
     """Return checks that open each vault with each of its SSH keys."""
     checks = []
     code = VaultUnreachable.exit_code
     for name, vault in config.vaults.items():
-        action = partial(_check_vault, config, connections, name, vault)
+        action = partial(_check_vault, config, name, vault)
         checks.append(CheckSpec(f"vault {name}", action, _OPEN_TIMEOUT, timeout_exit_code=code))
         if vault.ssh.prune_key is not None:
             pruning = partial(action, pruning=True)
@@ -100,23 +100,20 @@ def repository_checks(config: Config, connections: SshConnections) -> list[Check
     return checks
 
 
-def storage_checks(config: Config, connections: SshConnections) -> list[CheckSpec]:
+def storage_checks(config: Config) -> list[CheckSpec]:
     """Return checks of each vault's storage. They only warn, because backups still work."""
     return [
-        CheckSpec(f"storage of vault {name}", partial(_check_storage, config, connections, vault), warn_only=True)
+        CheckSpec(f"storage of vault {name}", partial(_check_storage, config, vault), warn_only=True)
         for name, vault in config.vaults.items()
     ]
 
 
-def _check_vault(
-    config: Config, connections: SshConnections, name: str, vault: VaultConfig, *, pruning: bool = False
-) -> str:
+def _check_vault(config: Config, name: str, vault: VaultConfig, *, pruning: bool = False) -> str:
     borg_vault = BorgVault(
         name,
         repository_from_config(vault, pruning=pruning),
         secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase"),
     )
-    borg_vault.share_connection(connections)
     try:
         archives = borg_vault.archives()
     except NoRepository as error:
@@ -135,9 +132,9 @@ def _check_vault(
     return f"{vault.url}: opened with the passphrase; {len(points)} recovery points"
 
 
-def _check_storage(config: Config, connections: SshConnections, vault: VaultConfig) -> Finding:
+def _check_storage(config: Config, vault: VaultConfig) -> Finding:
     if vault.is_remote:
-        return _check_remote_storage(vault, connections.get(vault.url, vault.ssh).shell())
+        return _check_remote_storage(vault, shared_connection(vault.url, vault.ssh).shell())
     note = _check_local_storage(Path(vault.url))
     local_server = next(
         (server.name for server in config.cluster.servers if server.address and is_local_address(server.address)), None

@@ -72,12 +72,12 @@ def test_the_eleventh_connection_is_closed(account: LoopbackStorageBox) -> None:
 def test_more_vaults_than_connections_are_reachable(
     account: LoopbackStorageBox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Vaults with the same login share one connection."""
+    """Vaults with the same login share one connection, however often a command opens them."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("PASSPHRASE", "passphrase of the test")
     login = {"passphrase": {"env": "PASSPHRASE"}, "ssh": {"key": account.key, "known_hosts": account.known_hosts}}
     settings = {f"part-{number}": {"url": account.url(f"part-{number}"), **login} for number in range(12)}
-    failed = catalog.list_vaults(
-        "shop", open_vaults(Config.model_validate({"cluster": {"vaults": list(settings)}, "vaults": settings}))
-    ).failed
+    config = Config.model_validate({"cluster": {"vaults": list(settings)}, "vaults": settings})
+    opened = [open_vaults(config) for _ in range(12)]
+    failed = catalog.list_vaults("shop", opened[-1]).failed
     assert [type(error) for error in failed.values()] == [NoRepository] * 12
