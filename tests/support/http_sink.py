@@ -1,4 +1,4 @@
-"""An HTTP server on loopback that records requests and responds with configurable status codes."""
+"""An HTTP server that records requests and responds with configurable status codes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class Sink(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, host: str) -> None:
+        super().__init__((host, 0), _Handler)
         self.sent: list[RecordedRequest] = []
         self.status = 200
         self.statuses: list[int] = []
@@ -32,7 +32,7 @@ class Sink(ThreadingHTTPServer):
     @property
     def address(self) -> str:
         """The server's ``host:port``."""
-        return f"127.0.0.1:{self.server_port}"
+        return f"{self.server_address[0]!s}:{self.server_port}"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -59,9 +59,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def sink() -> Iterator[Sink]:
+def sink(host: str = "127.0.0.1") -> Iterator[Sink]:
     """Run a sink in a background thread."""
-    with Sink() as server:
+    with Sink(host) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
-import pty
 import re
 import shlex
-import subprocess
 from collections.abc import Callable
-from contextlib import suppress
 
 import pytest
 from typer.testing import CliRunner, Result
@@ -17,6 +13,7 @@ from typer.testing import CliRunner, Result
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from tests.support.site import DRKIT, Site
+from tests.support.terminal import Answers, converse
 
 pytestmark = pytest.mark.slow
 
@@ -37,26 +34,9 @@ def drkit(*words: str, expect: int = 0) -> Result:
     return result
 
 
-def converse(site: Site, answers: list[tuple[str, str]]) -> str:
-    """Run ``drkit init`` on a terminal, answer each question when it appears, and return the screen."""
-    terminal, device = pty.openpty()
-    screen, pending = "", ""
-    with subprocess.Popen(
-        [DRKIT, "init", "--to", "drkit.yaml"],
-        env=site.env(),
-        stdin=device,
-        stdout=device,
-        stderr=device,
-        start_new_session=True,
-    ) as child:
-        os.close(device)
-        with os.fdopen(terminal, "r+b", buffering=0) as stream, suppress(OSError):  # Linux reports the end as EIO
-            while block := stream.read(4096).decode(errors="replace"):
-                screen, pending = screen + block, pending + block
-                if answers and answers[0][0] in pending and pending.endswith(": "):
-                    stream.write(f"{answers.pop(0)[1]}\n".encode())
-                    pending = ""
-    assert (child.returncode, answers) == (0, []), screen
+def run_init(site: Site, answers: Answers) -> str:
+    status, screen = converse([DRKIT, "init", "--to", "drkit.yaml"], answers, site.env())
+    assert status == 0, screen
     return screen
 
 
@@ -67,7 +47,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), ("Password", "mistyped")]
     answers += [("Connection", address), ("Password", site.postgres.password), (f"[{small_database}]", "")]
     places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
-    screen = converse(site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", "")])
+    screen = run_init(site, [*answers, *places, ("NOTIFY_URL", ""), ("PING_URL", "")])
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "the backup was restored in a test" in screen
     assert f"{small_database}: AT RISK" in screen

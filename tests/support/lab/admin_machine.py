@@ -1,0 +1,102 @@
+"""The machine beside the cluster: Debian 13 with systemd, and drkit installed with the README's commands."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from docker import DockerClient
+from docker.models.containers import Container
+
+from drkit.common.progress import PlainReporter
+from drkit_lab import containers, running_lab
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.generated_files import ContainerFile
+from drkit_lab.image_build import ensure_image
+from drkit_lab.image_recipes import ContextFile, ImageRecipe, read_recipe
+from drkit_lab.topology import ContainerRole, LabTopology, extra_container
+from tests.support import ROOT
+from tests.support.runbooks import document
+from tests.support.terminal import Answers, converse
+
+_USER = "owner"
+_PACKAGED = ("drkit", "chaos", "runbooks", "pyproject.toml", "README.md", "LICENSE")
+_DOCKERFILE = """\
+ARG BASE
+FROM ${{BASE}}
+RUN echo 'APT::Get::Assume-Yes true; APT::Install-Recommends false;' >/etc/apt/apt.conf.d/unattended \\
+    && apt-get update && apt-get install sudo dbus \\
+    && useradd --create-home --shell /bin/bash {user} && chown {user} /media \\
+    && echo '{user} ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/{user}
+USER {user}
+RUN {packages}
+COPY . /clone
+RUN cd /clone && SHELL=/bin/bash PIP_CERT=/clone/certificates.pem PIP_NO_CACHE_DIR=1 sh -e install.sh
+USER root
+"""
+
+
+def build_admin_image(engine: DockerClient) -> str:
+    """Install this checkout as the README says, and return the image's tag."""
+    block = next(block for block in document("README.md").blocks if "pipx install" in block.text)
+    packages, install = block.text.split("\n", 1)
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *_PACKAGED]
+    paths = subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()
+    files = (
+        ContextFile("Dockerfile", _DOCKERFILE.format(user=_USER, packages=packages).encode()),
+        ContextFile("install.sh", install.encode()),
+        # This machine may reach PyPI through a proxy.
+        ContextFile("certificates.pem", Path(ssl.get_default_verify_paths().cafile).read_bytes()),
+        *(ContextFile(path, (ROOT / path).read_bytes()) for path in paths if (ROOT / path).exists()),
+    )
+    node = read_recipe("node")
+    return ensure_image(engine, ImageRecipe("admin-machine", node.tag, files, node), PlainReporter())
+
+
+@dataclass(frozen=True)
+class AdminMachine:
+    """A running machine, and its user, who is not root."""
+
+    container: Container
+
+    def type(self, commands: str, answers: Answers = (), *, expect: int = 0) -> str:
+        """Run commands in a login shell on a terminal until one fails, and return the screen."""
+        login = ["--user", _USER, "--workdir", f"/home/{_USER}", "--env", "TERM=dumb", "--env", "COLUMNS=200"]
+        shell = ["bash", "--login", "-c", f"set -e\n{commands}"]
+        status, screen = converse(["docker", "exec", "-it", *login, str(self.container.name), *shell], answers)
+        assert status == expect, f"{commands}\n{screen}"
+        return screen
+
+    def write(self, path: str, content: bytes) -> None:
+        """Create a private file in the user's home directory."""
+        self._run(f"install -D -m 600 /dev/stdin ~/{path}", content)
+
+    def read(self, pattern: str) -> bytes:
+        return self._run(f"cat {pattern}", b"")
+
+    def _run(self, script: str, stdin: bytes) -> bytes:
+        argv = ["docker", "exec", "-i", "--user", _USER, str(self.container.name), "sh", "-c", script]
+        return subprocess.check_output(argv, input=stdin)
+
+    def lose(self) -> None:
+        self.container.remove(force=True, v=True)
+
+
+def boot_admin_machine(engine: DockerClient, lab: LabTopology, image: str, env: Mapping[str, str]) -> AdminMachine:
+    """Start a blank machine that is removed with the lab. Its shells and services get the variables in ``env``."""
+    address = running_lab.find_free_address(engine, lab)
+    spec = extra_container(lab, ContainerRole.SERVER, f"admin-{uuid.uuid4().hex[:6]}", address, "", {})
+    container = containers.create_container(engine, lab, replace(spec, labels={LABEL: lab.spec.name}), image)
+    variables = " ".join(f"{name}={value}" for name, value in env.items())
+    settings = {
+        "/etc/profile.d/lab.sh": f"export {variables}\n",
+        "/etc/systemd/system.conf.d/lab.conf": f"[Manager]\nDefaultEnvironment={variables}\n",
+    }
+    containers.write_files(container, [ContainerFile(path, text) for path, text in settings.items()])
+    container.start()
+    running_lab.wait_for_ssh(container, address)
+    return AdminMachine(container)
