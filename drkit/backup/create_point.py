@@ -216,9 +216,11 @@ class _NewPoint:
         for name in () if before_undo else used_vaults:
             in_vault = [entry for entry in entries if entry.vault == name]
             self._source_names[name] = self._report_source_changes(name, in_vault)
+        cluster = self._config.cluster
         return Descriptor(
             id=self._id,
-            cluster=self._config.cluster.name,
+            cluster=cluster.name,
+            restored_by=None if cluster.kubeconfig == "in-cluster" else cluster.restored_by,
             created=self._created,
             finished=self._clock.now().replace(microsecond=0),
             sources=entries,

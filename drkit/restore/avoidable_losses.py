@@ -13,7 +13,7 @@ from drkit.steps.request import LATEST, RestoreRequest
 from drkit.vault.points.archive_names import point_time, sealed_point_ids, slug
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import Shrinkage
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, regular_points, superseded_points
 from drkit.vault.points.selection import SelectedSource
 
 _CLOCK_TOLERANCE = timedelta(minutes=1)
@@ -52,6 +52,14 @@ def find_avoidable_losses(
             message=f"{name} shrank{description} between {_time(loss.last_good)} and {_time(point.id)}, and {state}",
             hint=f"to restore its state of {_time(before)}, before that loss: --take {option}" if before else "",
         )
+    if not is_omitted and (successor := _hidden_successor(catalog, choice)):
+        option = shlex.quote(f"{anchor}={successor.id}")
+        yield Finding(
+            subject=name,
+            message=f"{name} comes from the cluster that restore {successor.summary.restored_by} has replaced:"
+            " a machine with the old drkit.yaml still backs it up",
+            hint=f"for the new cluster's state of {_time(successor.id)}: --take {option}",
+        )
     if request.point == LATEST and not is_omitted and (newer := _newest_unreadable(catalog, request, choice)):
         yield Finding(
             subject=name,
@@ -79,6 +87,17 @@ def _reported_shrinkage(
         points = [point for point in points if at is None or point.created <= at]
     losses = ((point, loss) for point in points for loss in point.shrinkage if loss.source == choice.source.name)
     return list({loss.last_good: (point, loss) for point, loss in losses}.values())
+
+
+def _hidden_successor(catalog: Catalog, choice: SelectedSource) -> Point | None:
+    """Return the new cluster's last backup of a source, if the chosen one is later but comes from the old cluster."""
+    earlier = [point for point in regular_points(catalog.points) if point.created <= choice.point.created]
+    superseded = {point.id for point in superseded_points(earlier)}
+    if choice.point.id not in superseded or choice.point.recovered:
+        return None
+    current = (point for point in earlier if point.summary.restored_by and point.id not in superseded)
+    name = choice.source.name
+    return next((point for point in current if any(entry.name == name for entry in point.restorable_sources)), None)
 
 
 def _last_before(catalog: Catalog, loss: Shrinkage) -> str:

@@ -139,8 +139,9 @@ def _format_origins(report: RestoreReport) -> Iterator[str]:
     for source in report.sources:
         if (time := point_time(source.point)) and (vault := report.copies.get(source.source)):
             times.setdefault("the WAL" if vault == RECOVERED else f"vault {vault}", set()).add(format_timestamp(time))
-    for origin, texts in times.items():
-        yield f"state of {' to '.join(sorted({min(texts), max(texts)}))} from {origin}"
+    periods = {origin: " to ".join(sorted({min(texts), max(texts)})) for origin, texts in times.items()}
+    for period in dict.fromkeys(periods.values()):
+        yield f"state of {period} from {' and '.join(origin for origin in periods if periods[origin] == period)}"
 
 
 def _format_comparison(report: RestoreReport) -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import getpass
 import json
 import shutil
+import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,7 +21,7 @@ from drkit.backup.escrow.open_bundle import decrypt_bundle
 from drkit.cli.main import app
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common import process
-from drkit.common.config.loader import edit_config, load_config
+from drkit.common.config.loader import edit_config, load_config, update_config
 from drkit.common.host_keys import trusted_host_keys
 from drkit.providers.provider import ProvisionedServer
 from drkit.restore.fencing import MovedTraffic
@@ -33,14 +35,17 @@ from drkit.steps.restore_journal import AttemptEntry, CopiesEntry, RestoreHistor
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.machines import CreatedServer, NewNode
+from drkit_lab import postgres as lab_postgres
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.builders import NOON
 from tests.support.every_kind import create_node
+from tests.support.http_sink import sink
 from tests.support.lab.planes import Plane, plane
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import RESTORE_ID, write_journal
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -177,7 +182,9 @@ def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) ->
     switch_config(machine.file, history)
     assert machine.file.read_text() == edited
     assert revert_config(machine.file, RESTORE_ID)
-    assert load_config(machine.file).model_dump() == before.model_dump() | {"stall_timeout": 5}
+    expected = before.model_dump() | {"stall_timeout": 5}
+    expected["cluster"]["restored_by"] = f"{RESTORE_ID}-reverted"
+    assert load_config(machine.file).model_dump() == expected
     assert not revert_config(machine.file, RESTORE_ID)
 
 
@@ -255,7 +262,8 @@ def test_blank_machine_protects_the_new_cluster(
         report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
         shutil.rmtree(memory)
         move, hand_back = (task["message"] for task in report["todo"])
-        assert NEW in decrypt_bundle(Path(move.split()[4]), identity).config
+        assert move.startswith("test" if in_memory else "move")
+        assert NEW in decrypt_bundle(Path(move.split()[4].rstrip(",")), identity).config
         assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
         page = Path(report["report"]).read_text()
         assert page.index("Terraform") < page.index("measured RTO")
@@ -267,3 +275,77 @@ def test_blank_machine_protects_the_new_cluster(
         assert [change for change in diff["changes"] if change["item"] == "source"] == []
         (found,) = json.loads(drkit("find", "server-files", "--json").stdout)["items"]
         assert (found["name"], found["missing_since"]) == (f"server-files/{NEW}", None)
+
+
+def test_old_machine_that_still_backs_up_does_not_hide_the_new_cluster(machine: Machine) -> None:
+    update_config(machine.file, {("cluster",): {"name": "shop"}, ("targets",): None})
+    old = shutil.copy(machine.file, "old.yaml")
+    update_config(machine.file, {("cluster", "restored_by"): RESTORE_ID})
+    adopted = json.loads(drkit("backup", "--json").stdout)["id"]
+    drkit("backup", "--config", old)
+    Path("spare").write_text(Path("dsn").read_text() + "_spare")
+    update_config(machine.file, {("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]})
+    assert f"--take database/shop={adopted}" in drkit("restore", "--to", "spare", expect=16).stderr
+    drkit("backup")
+    drkit("restore", "--to", "spare", "--plan")
+
+
+def test_database_that_still_answers_keeps_its_address(machine: Machine, postgres: LabPostgres) -> None:
+    Path("spare").write_text(postgres.address("postgres"))
+    update_config(machine.file, {("targets", "new", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]})
+    before = load_config(machine.file).databases
+    switch_config(machine.file, machine.finish_restore())
+    assert load_config(machine.file).databases == before
+
+
+def start_database(stack: ExitStack, lab_directory: Path, note: str) -> LabPostgres:
+    directory = Path(stack.enter_context(TemporaryDirectory(dir=lab_directory)))
+    directory.chmod(0o755)
+    server = stack.enter_context(lab_postgres.server(directory, settings={"max_slot_wal_keep_size": "1GB"}))
+    with server.dsn("postgres").connect() as connection:
+        connection.execute(f"create table notes as select '{note}' as note".encode())
+    return server
+
+
+@pytest.mark.hours
+def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
+    machine: Machine, new_cluster: tuple[Plane, BorgServer], lab_directory: Path, postgres: LabPostgres
+) -> None:
+    machine.use_directory_node()
+    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
+    with ExitStack() as stack, ExitStack() as old, sink() as receiver:
+        Path("dsn").write_text(start_database(old, lab_directory, "old").address("postgres"))
+        Path("notify").write_text(f"json://{receiver.address}/")
+        Path("ping").write_text(f"http://{receiver.address}/")
+        target = {"server_type": "cax11", "location": "fsn1", "image": "debian-13", "load_balancer": "shop"}
+        vault = {"offsite": True, "schedule": "0 0 1 1 *"}
+        changes: dict[Any, Any] = {
+            ("databases", 0, "continuous"): True,
+            ("notify",): {"urls": [{"file": "notify"}], "ping": {"backup": {"file": "ping"}}},
+            ("schedule",): dict.fromkeys(("prune", "verify", "verify_deep", "reap", "check")),
+            ("targets", "new", "databases"): [{"name": "shop", "dsn": {"env": "SPARE_DSN"}}],
+            **{("targets", "new", key): value for key, value in target.items()},
+            **{("vaults", name, key): value for name in ("cluster", "databases") for key, value in vault.items()},
+        }
+        update_config(machine.file, changes)
+        drkit("backup")
+        log = stack.enter_context(Path("log").open("w"))
+        scheduler = stack.enter_context(subprocess.Popen([*process.DRKIT_ARGV, "schedule", "run"], stderr=log))
+        stack.callback(scheduler.terminate)
+        old.close()
+        until(lambda: "WAL archiving failed" in Path("log").read_text(), 120)
+        assert CliRunner().invoke(app, ["schedule", "once", "backup/databases"]).exit_code
+
+        new = start_database(stack, lab_directory, "restored")
+        machine.patch.setenv("SPARE_DSN", new.address("postgres"))
+        machine.finish_restore()
+        assert (
+            "point your applications at the restored database/shop" in drkit("adopt", "--identity", "escrow-key").stdout
+        )
+        with new.dsn("postgres").connect() as connection:
+            until(lambda: connection.execute("select from pg_replication_slots where active").rowcount, 120)
+        machine.patch.setenv("SPARE_DSN", postgres.address("for_the_next_disaster"))
+        drkit("adopt", "--identity", "escrow-key")
+        for bundle in Path().glob("*.escrow.age"):
+            bundle.rename(bundle.stem)
+        assert "shop: SAFE" in drkit("status").stdout

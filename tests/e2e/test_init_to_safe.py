@@ -36,6 +36,11 @@ def take_escrow_away() -> None:
         file.rename(file.name)
 
 
+def open_new_bundle() -> None:
+    take_escrow_away()
+    drkit("keys", "check", "--bundle", "k3s.escrow.age", "--identity", "k3s.escrow-key")
+
+
 def add_claim(cluster: Plane, name: str, path: Path, **spec: str) -> None:
     size, access = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"], **spec}
     volume = {"capacity": size, "hostPath": {"path": str(path)}, "claimRef": {"namespace": "default", "name": name}}
@@ -99,8 +104,8 @@ def test_cluster_at_hetzner(
     assert risks()["restore to new-cluster"] == "HCLOUD_TOKEN=… drkit init"
     update_config(file, {("targets",): None})
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
-    drkit("init")
-    take_escrow_away()
+    assert "never opened" in drkit("init").stdout
+    open_new_bundle()
     drkit("status")
 
 

@@ -129,7 +129,11 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_datab
     site.environment["NOTIFY_URL"] = url
     site.run("keys", "rotate", "signing-key")
     assert reasons() == ["the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"]
+    (site.path / "moved.age").rename(site.path / "earlier.age")
     _export_and_move(site)
+    site.run("keys", "check", "--bundle", "earlier.age", "--identity", "identity")
+    assert "never opened" in str(reasons())
+    site.run("keys", "open", "--bundle", "moved.age", "--identity", "identity", "--into", "opened")
     assert site.run("status", "--json").json()["verdict"] == "safe"
     with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
         file = bundle.extractfile("keys/notify.urls.0")

@@ -137,6 +137,10 @@ class BundleManifest(Value):
     items: tuple[_FingerprintedItem, ...] = ()
     missing: tuple[MissingItem, ...] = ()
 
+    @property
+    def fingerprints(self) -> dict[str, str]:
+        return {item.name: item.fingerprint for item in self.items if item.fingerprint}
+
 
 def build_manifest(material: KeyMaterial, created: datetime, recipients: Sequence[str]) -> BundleManifest:
     """Return the index for a new bundle."""

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 from drkit.backup.escrow.bundle import MissingItem
 from drkit.backup.escrow.export_bundle import compare_escrow, last_export
-from drkit.backup.escrow.open_bundle import decrypt_bundle, load_config_in_memory, read_encrypted_bundle
-from drkit.common.clock import SystemClock, format_timestamp
+from drkit.backup.escrow.open_bundle import decrypt_bundle, load_config_in_memory, read_encrypted_bundle, record_opened
+from drkit.common.clock import format_timestamp
 from drkit.common.config import loader
 from drkit.common.config.model import Config
 from drkit.common.errors import (
-    DrkitError,
     NoRepository,
     UsageError,
     VerificationFailed,
@@ -103,10 +102,7 @@ def verify_bundle(file: Path, identity: Path) -> VerifiedBundle:
                 f" its newest one is now {check.point or 'none'}",
                 "if you rolled it back or dropped the point: drkit keys export; else: drkit runbook vault-rolled-back",
             )
-    with suppress(DrkitError, OSError):  # the record is only for drkit status
-        record = last_export(escrow.manifest.cluster)
-        if (last := record.read()) and set(escrow.manifest.recipients) <= set(last.recipients):
-            record.write(last.replace(opened=SystemClock().now()))
+    record_opened(escrow)
     return VerifiedBundle(created=escrow.manifest.created, vaults=checks, missing=escrow.manifest.missing)
 
 

@@ -90,15 +90,12 @@ def export_escrow(
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
     items = fingerprint_items(config.cluster.name, encrypted.material.items)
-    last = last_export(config.cluster.name).read()
     record = ExportRecord(
         created=created,
         file=str(written and written.absolute()),
         sha256=encrypted.sha256,
         items=items,
         missing=needed_to_restore(material.missing),
-        recipients=tuple(config.escrow.recipients),
-        opened=last.opened if last and set(last.recipients) <= set(config.escrow.recipients) else None,
     )
     last_export(config.cluster.name).write(record)
     return EscrowExport(
@@ -157,9 +154,8 @@ class ExportRecord(Value):
     items: dict[str, str]
     missing: tuple[str, ...] = ()
     """The secrets that a restore may need and that could not be included."""
-    recipients: tuple[str, ...] = ()
     opened: Timestamp | None = None
-    """When a private key of these recipients last opened a bundle."""
+    """When a private key last opened this bundle."""
 
 
 def last_export(cluster: str) -> StateFile[ExportRecord | None]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from drkit.backup.escrow import bundle
 from drkit.backup.escrow.bundle import CONFIG, KEYS, MANIFEST, README, Bundle
 from drkit.backup.escrow.collect_keys import find_secret_references
-from drkit.backup.escrow.open_bundle import configured_commands, extract_files, read_encrypted_bundle, record_opened
+from drkit.backup.escrow.open_bundle import configured_commands, extract_files, read_encrypted_bundle, record_extracted
 from drkit.common import state
 from drkit.common.config.loader import load_config, user_config_directory
 from drkit.common.config.sections import Secret
@@ -45,7 +45,7 @@ def install_bundle(escrow: Bundle, file: Path, confirm: Confirm, *, scratch: Pat
         directory = scratch / "escrow" if scratch else directory
         extract_files(escrow.files, directory)
         if not scratch:
-            record_opened(escrow, file, directory)
+            record_extracted(escrow, file, directory)
     return directory / CONFIG
 
 

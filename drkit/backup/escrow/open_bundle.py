@@ -42,28 +42,37 @@ def open_escrow(file: Path, identity: Path, directory: Path) -> OpenedBundle:
     escrow = decrypt_bundle(file, identity)
     commands = configured_commands(escrow)
     extract_files(escrow.files, directory)
-    record_opened(escrow, file, directory)
+    record_extracted(escrow, file, directory)
     return OpenedBundle(directory=directory, files=sorted(escrow.files), created=escrow.manifest.created, runs=commands)
 
 
-def record_opened(escrow: Bundle, file: Path, directory: Path) -> None:
+def record_opened(escrow: Bundle) -> None:
+    """Record that a private key has opened a bundle, if that is the last export or its paper copy."""
+    manifest = escrow.manifest
+    with suppress(DrkitError, OSError):  # the record is only for drkit status
+        record = last_export(manifest.cluster)
+        last = record.read()
+        if last and last.created == manifest.created and manifest.fingerprints.items() <= last.items.items():
+            record.write(last.replace(opened=SystemClock().now()))
+
+
+def record_extracted(escrow: Bundle, file: Path, directory: Path) -> None:
     """On a machine without an export of its own, record the bundle that is now in ``directory`` as the last one."""
+    record_opened(escrow)
     manifest = escrow.manifest
     with suppress(DrkitError, OSError):  # the record is only for drkit status
         record = last_export(manifest.cluster)
         if record.read() is None and file.is_file():
             # The fingerprint of a configuration covers its paths, which have changed.
             local = collect_local_key_material(loader.load_config(directory / CONFIG), escrow.config)
-            items = {item.name: item.fingerprint for item in manifest.items if item.fingerprint}
-            items |= fingerprint_items(manifest.cluster, (item for item in local.items if item.name == CONFIG))
+            config = fingerprint_items(manifest.cluster, (item for item in local.items if item.name == CONFIG))
             record.write(
                 ExportRecord(
                     created=manifest.created,
                     file=str(file.absolute()),
                     sha256=hashlib.sha256(read_encrypted_bundle(file)).hexdigest(),
-                    items=items,
+                    items=manifest.fingerprints | config,
                     missing=needed_to_restore(manifest.missing),
-                    recipients=tuple(manifest.recipients),
                     opened=SystemClock().now(),
                 )
             )

@@ -225,6 +225,8 @@ class DsnDatabase(Model):
     """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
     """The vaults that each store a copy of the dump. Not used in a restore target."""
+    restored_by: str = ""
+    """The restore that filled the database at this address. ``drkit adopt`` sets it."""
 
 
 def source_names(database: Database) -> tuple[str, ...]:

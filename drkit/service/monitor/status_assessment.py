@@ -315,7 +315,7 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
     elif not escrow.was_opened:
-        text = "the escrow bundle was never opened: its private key may be lost"
+        text = "the escrow bundle was never opened: it may be damaged, or its private key lost"
         bundle, key = shlex.quote(escrow.local_file or "FILE"), shlex.quote(escrow.local_key or "PRIVATE_KEY")
         hint = f"drkit keys check --bundle {bundle} --identity {key}"
     elif escrow.local_file:

@@ -14,7 +14,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Log, LogLevel, TextLog
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
-from drkit.service.monitor.job_events import BACKUP, JobHealth, JobOutcome, health_after
+from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
 from drkit.service.schedule.jobs import (
     CronSchedule,
@@ -218,6 +218,11 @@ class JobStore:
         return record
 
 
+def adoption_time(cluster: str) -> StateFile[datetime | None]:
+    """Return when an adoption backed up the new cluster. Jobs that failed to reach the old one no longer count."""
+    return StateFile(state.state_dir() / "adopted" / f"{archive_names.slug(cluster)}.json", datetime, default=None)
+
+
 def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
     """Return the state of each job that a scheduler has recorded on this machine."""
     cluster = config.cluster.name
@@ -229,8 +234,9 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
         # An external scheduler, such as Kubernetes, runs one backup job instead of one per vault.
         configured = (full_backup, *configured)
     scheduler_running = state.lock_holder(lock_name(cluster)) is not None
+    adopted = adoption_time(cluster).read()
     return tuple(
-        _job_facts(job, by_name[job.name], now, scheduler_running=scheduler_running)
+        _job_facts(job, by_name[job.name], now, adopted, scheduler_running=scheduler_running)
         for job in configured
         if job.name in by_name
     )
@@ -244,14 +250,17 @@ def read_scheduler_facts(config: Config) -> SchedulerFacts:
     return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
 
 
-def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler_running: bool) -> JobFacts:
+def _job_facts(
+    job: ScheduledJob, record: JobRecord, now: datetime, adopted: datetime | None, *, scheduler_running: bool
+) -> JobFacts:
     # A running scheduler may queue a job behind another one, so a past due time only counts as late without it.
     due = max(next_start(record), now) if scheduler_running else next_start(record)
     last = record.last
+    is_obsolete = job.kind in {BACKUP, WAL_LAG, HARDEN, DRILLS} and last and adopted and last.started <= adopted <= now
     return JobFacts(
         job.name,
         job.kind,
-        failing=record.health is JobHealth.FAILING,
+        failing=record.health is JobHealth.FAILING and not is_obsolete,
         exit_code=None if last is None else last.exit_code,
         started=None if last is None else last.started,
         ended=None if last is None else last.ended,

@@ -7,6 +7,7 @@ it changes nothing on the new servers that a backup would not. Each part can be 
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +22,7 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config, read_config_text
+from drkit.common.config.sections import source_names
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter, unexpected_error
@@ -31,8 +33,10 @@ from drkit.restore.report_output import format_result, save_report
 from drkit.restore.restore_report import RestoreReport, build_report
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.install_service import install_schedule
+from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
+from drkit.setup.setup_lock import lock_setup
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
@@ -95,7 +99,7 @@ def _catching(subject: str, consequence: str, part: Callable[[], Iterable[Findin
             error = DrkitError(str(cause))
         else:
             error = cause if isinstance(cause, DrkitError) else unexpected_error(cause)
-        hint = f"{error.hint or 'fix the cause'}; then: {_RETRY}"
+        hint = f"{error.hint}\nonce that is fixed: {_RETRY}".lstrip()
         yield Finding(subject=subject, message=f"{consequence}: {error.message}", hint=hint)
 
 
@@ -109,6 +113,10 @@ class _Adoption:
         self._is_configured = self._has_backup = False
 
     def run(self) -> Iterator[Finding]:
+        with lock_setup(self._file, "drkit adopt", self._reporter):
+            yield from self._run_parts()
+
+    def _run_parts(self) -> Iterator[Finding]:
         yield from _catching("configuration", NOT_ADOPTED.message, self._configure)
         if not self._is_configured:
             return
@@ -135,19 +143,25 @@ class _Adoption:
 
     def _configure(self) -> Iterator[Finding]:
         self._file = keep_opened_bundle(self._file)
-        before = load_config(self._file).cluster
+        before = load_config(self._file)
         if self._history:
             with self._reporter.task("switching the configuration to the new cluster"):
                 switch_config(self._file, self._history)
         self._is_configured = True
-        cluster = load_config(self._file).cluster
+        config = load_config(self._file)
+        cluster = config.cluster
         names = ", ".join(server.name for server in cluster.servers) or cluster.name
         yield _done(f"{self._file} protects {names}")
-        if cluster.kubeconfig == "ssh" != before.kubeconfig:
+        for entry in config.databases:
+            if entry not in before.databases:
+                message = f"point your applications at the restored {source_names(entry)[0]}: backups now read it there"
+                yield Finding(severity=Severity.WARNING, message=message)
+        if cluster.kubeconfig == "ssh" != before.cluster.kubeconfig:
             yield _done("the old kubeconfig does not open the new cluster: drkit uses the admin account over SSH")
 
     def _back_up(self) -> Iterator[Finding]:
-        report = backup(self._open_site(), BackupRequest(), lambda _: None, self._reporter)
+        site = self._open_site()
+        report = backup(site, BackupRequest(), lambda _: None, self._reporter)
         self._has_backup = True
         if report.has_failures:
             failed = {source.name for source in (report.point.sources if report.point else ()) if not source.ok}
@@ -155,6 +169,8 @@ class _Adoption:
             names = join_truncated(sorted(failed) or [f"vault {name}" for name in report.incomplete_in], 3)
             yield Finding(message=f"the first backup failed for {names}", hint=f"drkit check; then: {_RETRY}")
         else:
+            if self._history:
+                adoption_time(site.config.cluster.name).write(SystemClock().now())
             yield _done(f"backed up as recovery point {report.id}")
         yield from report.shrinkage
 
@@ -174,6 +190,12 @@ class _Adoption:
             verify_bundle(bundle, self._identity)
         if (last := record.read()) and last.missing:
             yield Finding(message=f"the escrow bundle is missing {', '.join(last.missing)}", hint="drkit keys export")
+        elif last and not last.opened:
+            yield Finding(
+                severity=Severity.WARNING,
+                message=f"test the escrow bundle {bundle}, then move it off this machine",
+                hint=f"drkit keys check --bundle {shlex.quote(str(bundle))} --identity PRIVATE_KEY",
+            )
         elif bundle.exists():
             yield Finding(severity=Severity.WARNING, message=f"move the escrow bundle {bundle} off this machine")
         else:

@@ -8,10 +8,11 @@ from pathlib import Path
 
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
-from drkit.common.config.sections import DsnDatabase, Target
+from drkit.common.config.sections import Target
 from drkit.common.config.setup_names import find_name_owner
 from drkit.common.findings import Finding, Severity
 from drkit.providers.hetzner import project
+from drkit.setup.adoption.moved_databases import find_moved_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.target.infrastructure import HETZNER
 from drkit.target.machines import CreatedServer
@@ -31,13 +32,12 @@ def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tup
         yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
     if config.cronjobs.model_dump(exclude_defaults=True):
         yield "the CronJobs need the new servers and host keys", "drkit cronjobs render --to DIR, then apply them"
-    sources = {entry.name: entry.dsn for entry in config.databases if isinstance(entry, DsnDatabase)}
-    if moved := [entry.name for entry in target.databases if sources.get(entry.name, entry.dsn) != entry.dsn]:
+    if moved := [entry.name for entry, _ in find_moved_databases(config, history)]:
         yield (
             f"backups still read {', '.join(moved)} at the old address",
-            f"once your applications use the restored copy, move its dsn from targets.{name} to databases",
+            "once your applications use the restored copy, stop the old server; then: drkit adopt",
         )
-    if target.datastore_endpoint or (target.servers and not target.creates_servers):
+    if target.datastore_endpoint or target.databases or (target.servers and not target.creates_servers):
         yield f"targets.{name} is now in use", "give it unused servers or databases for the next disaster"
     servers = {created.server.name for created in CreatedServer.all_of(history).values()}
     for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():

@@ -31,6 +31,7 @@ from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.request_checks import get_target
+from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target
 from drkit.target.machines import CreatedServer, ip_family, target_ssh_settings
@@ -51,6 +52,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
             before = loader.read_settings(loader.read_config_text(file), changes)
             _previous_settings(file, history.restore_id).write(list(before.items()))
             loader.update_config(file, changes)
+        follow_lost_databases(file, history, _directory(file, history.restore_id))
 
 
 def revert_config(file: Path, restore_id: str) -> bool:
@@ -59,7 +61,8 @@ def revert_config(file: Path, restore_id: str) -> bool:
     previous = _previous_settings(file, restore_id).read()
     if not previous or loader.load_config(file).cluster.restored_by != restore_id:
         return False
-    loader.update_config(file, dict(previous))
+    # This sorts after the restore's id, so that the next backups count as those of the current cluster.
+    loader.update_config(file, dict(previous) | {("cluster", "restored_by"): f"{restore_id}-reverted"})
     return True
 
 

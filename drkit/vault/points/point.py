@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TypeVar
@@ -294,3 +294,10 @@ def fallback_message(subject: str, failed_vault: str, next_vault: str, error: Dr
     """Return the warning for a fallback to another vault."""
     reason = error.message.partition("\n")[0]
     return f"cannot read {subject} from vault {failed_vault}, using the copy in vault {next_vault}: {reason}"
+
+
+def superseded_points(points: Sequence[Point]) -> list[Point]:
+    """Return the backups of a cluster that a restore has replaced, according to the other points."""
+    known = [point for point in points if point.summary.restored_by is not None and not point.summary.delegated]
+    current = max((point.summary.restored_by or "" for point in known), default="")
+    return [point for point in known if point.summary.restored_by != current]

@@ -8,10 +8,11 @@ from datetime import datetime, timedelta
 from itertools import groupby
 
 from drkit.common.config.sections import SOURCE_GROUPS, RetentionPolicy
-from drkit.vault.points.point import Point, regular_points
+from drkit.vault.points.point import Point, regular_points, superseded_points
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
 _KEEP_BEFORE_UNDO = timedelta(days=14)
+_KEEP_REPLACED_CLUSTER = timedelta(days=30)
 _MAX_PARTIAL_COPIES = 5
 """An error whose text changes with every backup must not keep every point."""
 _PERIODS = (
@@ -39,6 +40,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     - the partial copies from which a restore completes the newest one;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
       ``drkit accept-loss``;
+    - the last backup of a cluster that a restore has replaced, for 30 days: the restore may have used an earlier one;
     - what an undo has saved, for 14 days. Such a point counts for no other rule.
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
@@ -67,7 +69,19 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
         if new:
             covered_or_expired |= new
             reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    return {**saved, **_needed_partial_copies(points, vault), **reasons, **protected_points(points, vault)}
+    saved |= _last_of_replaced_clusters(points, vault) | _needed_partial_copies(points, vault)
+    return saved | reasons | protected_points(points, vault)
+
+
+def _last_of_replaced_clusters(points: Sequence[Point], vault: str) -> dict[str, str]:
+    own = [point for point in points if point.copies_in(vault)]
+    last = {
+        (point.summary.restored_by, source.name): point.id
+        for point in reversed(superseded_points(own))
+        for source in point.copies_in(vault)
+        if source.ok and own[0].created - point.created <= _KEEP_REPLACED_CLUSTER
+    }
+    return dict.fromkeys(last.values(), "last before a restore")
 
 
 def _recently_saved(points: Sequence[Point], vault: str) -> dict[str, str]:

@@ -234,3 +234,13 @@ def test_point_of_an_undo_is_no_backup_and_expires() -> None:
     assert ([choice.point for choice in selection.chosen], selection.warnings) == ([backup, backup], ())
     kept = points_to_keep(points, RetentionPolicy(daily=1), backup.sources[0].vault)
     assert [kept.get(point.id) for point in points] == ["saved by an undo", "daily 1", "saved by an undo", None]
+
+
+@pytest.mark.parametrize(("days", "reason"), [(0.1, "last before a restore"), (31, None)])
+def test_first_backups_of_a_restored_cluster_do_not_displace_the_last_of_the_old(days: float, reason: str) -> None:
+    points = [
+        Point(descriptor(NOON - timedelta(days=age), [source(A)]).replace(restored_by=restore).summarize(), {})
+        for age, restore in ((0, "restore"), (days, ""), (days + 0.1, ""))
+    ]
+    kept = points_to_keep(points, RetentionPolicy(daily=1, weekly=0), points[0].sources[0].vault)
+    assert [kept.get(point.id) for point in points] == ["daily 1", reason, None]

@@ -77,7 +77,10 @@ class WalStream:
         # An application's database comes second: its owner can lock its catalogs, and a session blocks its removal.
         own = list(self._connection_strings(address).values())
         logins = [own[0].with_database("postgres"), *own, own[0].with_database("template1")]
-        yield WalPrimary(logins=logins, sources=sources, label=self.name, slot=slot, bin_dirs=bin_dirs)
+        restored_by = max(entry.restored_by for entry in self.entries if isinstance(entry, DsnDatabase))
+        yield WalPrimary(
+            logins=logins, sources=sources, restored_by=restored_by, label=self.name, slot=slot, bin_dirs=bin_dirs
+        )
 
     def _connection_strings(self, address: ServerAddress) -> dict[str, Dsn]:
         """Return those that still lead to this server, by source. A secret can change while ``drkit.yaml`` does not."""
