@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from drkit.backup.settle_shrinkage import settle_shrinkage
 from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
@@ -65,7 +66,10 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
         if set(preview.changes) - set(approved.changes):
             approve(preview)
         revert = save_overwritten(site, plan.request, preview.changes, reporter)
-        return UndoResult(**dict(preview), report=attempt.execute(plan), revert=revert)
+        report = attempt.execute(plan)
+    if report.verified and not request.new_name:
+        settle_shrinkage(site, _with_undone_losses(backups, plan), reporter)
+    return UndoResult(**dict(preview), report=report, revert=revert)
 
 
 def preview_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> UndoPreview:
@@ -113,6 +117,13 @@ def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     for refusal in assessment.refusals:
         raise refusal
     return UndoPreview(sources=plan.sources, changes=changes, warnings=(*plan.warnings, *assessment.recoveries))
+
+
+def _with_undone_losses(backups: Backups, plan: RestorePlan) -> list[Point]:
+    """Return the points that report the shrinkage of a source which the plan takes from an earlier time."""
+    used = {source.source: source.point for source in plan.sources}
+    points = backups.catalog.points
+    return [point for point in points if any(used.get(loss.source, point.id) < point.id for loss in point.shrinkage)]
 
 
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:

@@ -17,7 +17,7 @@ Record = Callable[[str, object], None]
 pytestmark = [pytest.mark.docker, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
-@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.hours)])
 def test_rehearsal_restores_the_application_and_reports_every_step(
     lab_user: LabUser, docker_engine: DockerClient, mode: str, record_testsuite_property: Record
 ) -> None:

@@ -75,6 +75,17 @@ def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
     assert query(shop) == "oops"
 
 
+def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
+    (good,) = shop.points()
+    for statement in ("delete from note", "insert into note values ('other')"):
+        query(shop, statement)
+        shop.run("backup")
+    shop.run(*UNDO, "--point", good["id"], "--as", "copy")
+    assert shop.run("accept-loss", "--json").json()["losses"]
+    shop.run(*UNDO, "--point", good["id"])
+    assert not shop.run("accept-loss", "--json").json()["losses"]
+
+
 def test_copy_table_and_dropped_database(shop: Site) -> None:
     query(shop, "create database staging template shop", "postgres")
     assert "the previous staging is kept" in shop.run(*UNDO, "--as", "staging").out

@@ -73,7 +73,8 @@ def test_whole_life(world: World) -> None:
     undo_overwritten_file(world, machine)
     undo_deleted_rows(world, machine)
     world.write("after the accidents")
-    machine.type("drkit backup")
+    for job in ("backup/cluster", "backup/databases", "verify-deep"):
+        machine.run_job(job)
     assert "k3s: SAFE" in machine.type("drkit status")
 
     machine = restore_on_blank_machine(world, machine)
@@ -83,7 +84,7 @@ def test_whole_life(world: World) -> None:
     world.write("between the disasters")
     machine.type("drkit backup")
     world.lose_servers()
-    machine.type(documented("runbooks/fresh-identity.md", "drkit restore"))
+    machine.type(documented("runbooks/fresh-identity.md", "drkit restore --to"))
     world.assert_nothing_is_lost()
     assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
 

@@ -71,6 +71,14 @@ class AdminMachine:
         assert status == expect, f"{commands}\n{screen}"
         return screen
 
+    def run_job(self, job: str) -> None:
+        """Run a scheduled job now, with the user and the sandbox of the installed service."""
+        once = f"s,schedule run,schedule once {job},; s/Type=exec/Type=oneshot/; /^Restart/d"
+        self.type(f"""
+            sed '{once}' /etc/systemd/system/drkit.service | sudo dd status=none of=/run/systemd/system/job.service
+            sudo systemctl daemon-reload
+            sudo systemctl start job || {{ sudo journalctl --no-pager --unit job; false; }}""")
+
     def write(self, path: str, content: bytes) -> None:
         """Create a private file in the user's home directory."""
         self._run(f"install -D -m 600 /dev/stdin ~/{path}", content)
