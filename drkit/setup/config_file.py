@@ -17,6 +17,8 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.views.node_view import NodeView
 from drkit.common import process, state
+from drkit.common.config.model import default_wal_url
+from drkit.common.config.sections import DATABASES
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
 from drkit.setup.discover import (
@@ -406,11 +408,13 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
 
 
 def authorized_key(url: str, public_key: str) -> str:
-    """Return the line for authorized_keys that lets a key append to the repository at ``url``, and nothing else."""
+    """Return the line for authorized_keys that lets a key only append, to ``url`` and to the repository of its WAL."""
     parts = urlsplit(url)
     program = "borg-1.4" if parts.port == _STORAGE_BOX_PORT else "borg"
     path = parts.path.removeprefix("/./").removeprefix("/~/")
-    command = shlex.join([program, "serve", "--append-only", "--restrict-to-repository", path]).replace('"', '\\"')
+    paths = (path, default_wal_url(path)) if Path(path).name == DATABASES else (path,)
+    allowed = (word for repository in paths for word in ("--restrict-to-repository", repository))
+    command = shlex.join([program, "serve", "--append-only", *allowed]).replace('"', '\\"')
     return f'restrict,command="{command}" {public_key.strip()}\n'
 
 

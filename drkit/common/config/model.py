@@ -138,11 +138,11 @@ class Config(Model):
         return self.stall_timeout * (1 + size / 100e6)
 
     def with_wal_vault(self) -> Self:
-        """Add the vault ``wal`` if it is needed and not configured: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
+        """Add the vault ``wal`` if it is needed and not configured."""
         parent = self.wal_databases[0].vaults[0] if self.wal_databases else ""
         if WAL in self.vaults or parent not in self.vaults:
             return self
-        url = f"{self.vaults[parent].url.rstrip('/').removesuffix('-db')}-{WAL}"
+        url = default_wal_url(self.vaults[parent].url)
         vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
         copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
         copy._derived_vaults = {**self._derived_vaults, WAL: parent}  # noqa: SLF001 - a new instance of this class
@@ -238,6 +238,11 @@ class Config(Model):
             return [*self.cluster.vaults, *(name for names in lists for name in names)]
         # Discovered databases without an entry go to the default vault.
         return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]
+
+
+def default_wal_url(dumps_url: str) -> str:
+    """Return the address of the WAL's repository: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
+    return f"{dumps_url.rstrip('/').removesuffix('-db')}-{WAL}"
 
 
 def config_schema() -> dict[str, Any]:
