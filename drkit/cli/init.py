@@ -36,6 +36,9 @@ def init(
     accept_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
     offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
+    skip_volume: Annotated[
+        list[str] | None, typer.Option(metavar="NS/NAME", help="A claim that needs no backup.")
+    ] = None,
     spare: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help=_SPARE_HELP)] = None,
     dns_command: Annotated[str, typer.Option(metavar="PROGRAM", help="Sets a DNS record: NAME TYPE VALUE….")] = "",
     manual_traffic: Annotated[bool, typer.Option("--manual-traffic", help="You move the traffic yourself.")] = False,
@@ -69,6 +72,7 @@ def init(
         choices=SetupChoices(
             offsite=offsite,
             external_schedule=external,
+            skip_volumes=tuple(skip_volume or ()),
             spares=tuple(spare or ()),
             dns_command=dns_command,
             manual_traffic=manual_traffic,

@@ -55,6 +55,7 @@ class SetupChoices:
 
     offsite: bool = False
     external_schedule: bool = False
+    skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
     dns_command: str = ""
     manual_traffic: bool = False
@@ -86,6 +87,8 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     config, changes = load_config(file), Changes()
     if choices.offsite:
         changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
+    if choices.skip_volumes:
+        changes[("skip_volumes",)] = list(dict.fromkeys((*config.skip_volumes, *choices.skip_volumes)))
     if choices.external_schedule:
         changes["schedule", "external"] = True
     elif not config.schedule.external:
@@ -122,15 +125,20 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
 
 def add_sources(file: Path, ask: Ask) -> Iterator[str]:
     """Add a dump for each known database in a pod, and then each claim that no source covers."""
-    discovery = start_discovery(load_config(file))
+    config = load_config(file)
+    discovery = start_discovery(config)
     if (api := discovery.api) is None:
         return
     names = [source.name for source in discover_sources(discovery)]
     workloads = [workload for view in WORKLOAD_VIEWS for workload in view.read_all(api) if workload.replicas]
     for workload in workloads:
+        if workload.claims and all(
+            config.skips_volume(Ref(workload.namespace, name)) for name in workload.claims.values()
+        ):
+            continue
         for suggestion in filter(None, (kind.suggest_dump(workload, names) for kind in KINDS.values())):
             if ask(f"{workload.ref}: {suggestion.reason}. Back it up with a dump?"):
-                _append(file, suggestion.settings)
+                _append_sources(file, suggestion.settings)
                 names += [entry.source for entry in load_config(file).command_sources]
                 yield f"added: a dump of {workload.ref}"
     discovery = start_discovery(load_config(file))
@@ -140,7 +148,7 @@ def add_sources(file: Path, ask: Ask) -> Iterator[str]:
     }
     claims = [str(claim.ref) for claim in ClaimView.read_all(api) if claim.ref in uncovered and claim.mode != "Block"]
     if claims and ask(f"Back up the files of {', '.join(claims)}?"):
-        _append(file, {"volumes": [{"claim": claim} for claim in claims]})
+        _append_sources(file, {"volumes": [{"claim": claim} for claim in claims]})
         yield f"added: the files of {', '.join(claims)}"
 
 
@@ -227,5 +235,7 @@ def _written(file: Path, *path: str) -> list[Any]:
     return loader.read_settings(loader.read_config_text(file), [path])[path] or []
 
 
-def _append(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
-    update_config(file, {(key,): [*_written(file, key), *entries] for key, entries in lists.items()})
+def _append_sources(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
+    """What drkit has found has no typing error, and may be deleted without an edit of the file."""
+    for key, entries in lists.items():
+        update_config(file, {(key,): [*_written(file, key), *(entry | {"optional": True} for entry in entries)]})

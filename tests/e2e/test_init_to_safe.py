@@ -12,6 +12,8 @@ import pytest
 
 from drkit.common.config.loader import find_config, load_config, update_config
 from drkit.setup.complete_config import add_sources
+from drkit.sources.kinds import discover_sources
+from drkit.steps.source_discovery import start_discovery
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.hetzner.test_api_rules import find_resource
 from tests.e2e.test_adoption import Machine, drkit
@@ -130,3 +132,29 @@ def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Pl
     assert list(add_sources(file, lambda _: True)) == ["added: a dump of default/db", "added: the files of default/db"]
     assert not list(add_sources(file, lambda _: True))
     assert load_config(file).command_sources[0].preset == "mariadb"
+    for exists in (True, False):
+        names = [source.name for source in discover_sources(start_discovery(load_config(file)))]
+        assert ("command/default/db" in names) == exists
+        cluster.kubectl("delete", "deployment", "db", "--ignore-not-found")
+
+
+@pytest.mark.hours
+def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
+    (tmp_path / "k3s-w1/srv/db").mkdir()
+    (tmp_path / "k3s-w1/srv/db/postmaster.pid").write_text("1")
+    add_claim(cluster, "db", Path("/srv/db"))
+    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+    assert "deep-verification/volumes/default/db" in risks()
+
+    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
+    cluster.kubectl("patch", "pvc", "db", "-p", '{"metadata": {"finalizers": null}}')
+    cluster.kubectl("delete", "pvc", "db")
+    assert "volumes/default/db shrank (no longer found)" in drkit("backup").stdout
+    with sink() as inbox:
+        find_config(None).with_name("k3s.notify-url").write_text(f"json://{inbox.address}/")
+        drkit("schedule", "once", "notify")
+        assert "the volume default/raw" in str(inbox.sent)
+    drkit("accept-loss", "--all", "--confirm", "k3s")
+    drkit("init", "--skip-volume", "default/r*")
+    take_escrow_away()
+    drkit("status")

@@ -43,6 +43,8 @@ class CommandSourceConfig(Model):
     port: int | None = Field(default=None, ge=1, le=65535)
     """The server's port, if drkit does not find it."""
     commands: CustomCommands | None = None
+    optional: bool = False
+    """If the workload is deleted, report that as shrinkage instead of failing every backup."""
     vaults: VaultNames = [CLUSTER]
     """The vaults that each store a copy of the dump."""
 

@@ -84,6 +84,8 @@ class ScheduleConfig(Model):
     """Removes expired rehearsals. Runs only if a target supports rehearsals."""
     check: JobConfig | None = JobConfig(cron="45 5 * * *")
     """Runs ``drkit check --targets``, if a target is at Hetzner: types and images retire within three months."""
+    notify: JobConfig | None = JobConfig(cron="15 7 * * *")
+    """Runs ``drkit notify``, if ``notify.urls`` is set. It reports the risks that fail no job, such as a new claim."""
     drills: DrillJob | None = None
     rehearsal: RehearsalJob | None = None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, get_args
@@ -42,6 +43,7 @@ from drkit.common.config.sections import (
     VolumeSelector,
 )
 from drkit.common.config.time_formats import Seconds
+from drkit.common.values import Ref
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
@@ -62,6 +64,8 @@ class Config(Model):
     """Databases outside the cluster, and options for CloudNativePG clusters, which are found automatically."""
     volumes: list[VolumeSelector] = []
     """The PersistentVolumeClaims whose files are backed up."""
+    skip_volumes: list[str] = []
+    """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
     command_sources: list[CommandSourceConfig] = []
     """Dumps of other databases, such as MariaDB or SQLite, that are created in their pods."""
     server_files: ServerFilesConfig = ServerFilesConfig()
@@ -132,6 +136,9 @@ class Config(Model):
             if target.creates_servers
             or live.isdisjoint(server.address for server in target.servers if isinstance(server, Server))
         ]
+
+    def skips_volume(self, claim: Ref) -> bool:
+        return any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
 
     def stall_seconds(self, size: int) -> float:
         """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""

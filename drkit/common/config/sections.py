@@ -263,6 +263,8 @@ class VolumeSelector(Model):
     """Selects the claims of this namespace, instead of ``claim``."""
     labels: dict[str, str] = {}
     """Limits ``namespace`` to the claims that have all these labels."""
+    optional: bool = False
+    """If the claim is deleted, report that as shrinkage instead of failing every backup."""
     vaults: VaultNames = [CLUSTER]
     """The vaults that each store a copy of the files."""
 

@@ -77,6 +77,8 @@ def _cluster_sources(config: Config) -> dict[str, Any]:
     sections: dict[str, Any] = {}
     if config.volumes:
         sections["volumes"] = [volume.model_dump(exclude_defaults=True) for volume in config.volumes]
+    if config.skip_volumes:
+        sections["skip_volumes"] = list(config.skip_volumes)
     if config.command_sources:
         sections["command_sources"] = [entry.model_dump(exclude_defaults=True) for entry in config.command_sources]
     if config.server_files.extra:

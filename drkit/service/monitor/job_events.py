@@ -8,7 +8,7 @@ from typing import Protocol
 from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 
-BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
+BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG, NOTIFY = KINDS = (
     "backup",
     "verify",
     "verify-deep",
@@ -19,6 +19,7 @@ BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_
     "drills",
     "rehearsal",
     "wal-lag",
+    "notify",
 )
 
 

@@ -214,7 +214,7 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
     for volume in facts.status.volumes:
         name = Ref(volume.namespace, volume.claim)
         text = f"the volume {volume} is not backed up"
-        yield _risk(f"volume/{name}", text, "drkit init")
+        yield _risk(f"volume/{name}", text, f"drkit init  # or --skip-volume {name}")
 
 
 def _check_verification_failures(facts: StatusFacts) -> Iterator[Finding]:

@@ -146,6 +146,7 @@ _SUMMARIZERS: dict[str, Callable[[Mapping[str, Any]], str]] = {
     job_events.HARDEN: _summarize_harden,
     job_events.REAP: _summarize_reap,
     job_events.CHECK: _summarize_check,
+    job_events.NOTIFY: lambda document: document["sent"]["title"] if document["sent"] else "nothing new to report",
     job_events.DRILLS: _summarize_drills,
     job_events.REHEARSAL: _summarize_rehearsal,
 }

@@ -28,6 +28,7 @@ from drkit.service.monitor.job_events import (
     CHECK,
     DRILLS,
     HARDEN,
+    NOTIFY,
     PRUNE,
     REAP,
     REHEARSAL,
@@ -87,7 +88,8 @@ def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tup
         file: the absolute path of the configuration, which is passed to each command.
         in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
     """
-    return (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
+    jobs = (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_lag_jobs(config, file))
+    return tuple(job for job in jobs if not (in_pods and job.kind == NOTIFY))  # a pod knows only its own job
 
 
 def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
@@ -141,6 +143,10 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # Do not delete objects from the cluster while a drill measures it.
         yield make_job(REAP, schedule.reap, cluster, "rehearse", "stop", "--expired", *common)
+    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
+        yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
+    if schedule.notify is not None and config.notify.urls and config.cluster.kubeconfig != "in-cluster":
+        yield make_job(NOTIFY, schedule.notify, vaults, "notify", *common)
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
         yield make_job(
@@ -163,18 +169,13 @@ def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
     return ("rehearse", "start", *_common_options(file))  # fails and asks for a target; the other jobs still run
 
 
-def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+def _lag_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
         arguments = ("schedule", "archive", "--check", *_common_options(file))
         times = CronSchedule("*/10 * * * *", schedule.time_zone)
         yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))
-    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
-        times, limit = CronSchedule(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
-        yield ScheduledJob(
-            CHECK, CHECK, times, limit, ("check", "--targets", *_common_options(file)), frozenset(config.vaults)
-        )
 
 
 def _common_options(file: Path) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, list_if_served
+from drkit.cluster.views.workload_views import WORKLOAD_VIEWS
 from drkit.common.check_runner import warning
 from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.common.errors import PreflightFailed, SourceFailed
@@ -92,8 +93,19 @@ class _DumpStream:
         return details.document()
 
 
+def is_deleted(entry: CommandSourceConfig, api: KubeClient) -> bool:
+    """Return whether the workload of an optional entry is known not to exist."""
+    workloads = (str(workload.ref) for view in WORKLOAD_VIEWS for workload in view.read_all(api))
+    try:
+        return entry.optional and entry.workload not in workloads
+    except SourceFailed:  # the dump reports that
+        return False
+
+
 def check_command(entry: CommandSourceConfig, api: KubeClient, verify: VerifyConfig) -> str | Finding:
     """Test the programs and the login for ``drkit check``, and return where they run."""
+    if is_deleted(entry, api):
+        return "the workload no longer exists"
     pod = find_workload_pod(api, entry)
     pod.probe()
     place = f"container {pod.container['name']} of pod {fields.name(pod.pod)}"

@@ -41,13 +41,13 @@ class Commands(SourceKind[CommandDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.config.command_sources:
             return ()
-        from drkit.sources.commands.command_source import CommandSource
+        from drkit.sources.commands.command_source import CommandSource, is_deleted
 
         api = call.require_api("command_sources: running commands in pods")
-        return [CommandSource(entry, api) for entry in call.config.command_sources]
+        return [CommandSource(entry, api) for entry in call.config.command_sources if not is_deleted(entry, api)]
 
     def configured_names(self, config: Config) -> Iterable[str]:
-        return [entry.source for entry in config.command_sources] if config.cluster.kubeconfig else []
+        return [entry.source for entry in config.command_sources if config.cluster.kubeconfig and not entry.optional]
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
+from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_size
+from drkit.common.values import Ref
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
@@ -56,7 +58,11 @@ class Volumes(SourceKind[VolumeDetails]):
             return ()
         from drkit.sources.volumes.volume_source import list_uncovered_volumes
 
-        return list_uncovered_volumes(call.api, sources)
+        return [
+            volume
+            for volume in list_uncovered_volumes(call.api, sources)
+            if not call.config.skips_volume(Ref(volume.namespace, volume.claim))
+        ]
 
     def measure(self, entry: SourceEntry) -> Counts:
         volume = self.details.of(entry)
@@ -71,7 +77,14 @@ class Volumes(SourceKind[VolumeDetails]):
         from drkit.sources.volumes.volume_archive import list_archive
 
         with call.open() as reader:
-            return call.compare(list_archive(reader).details())
+            listing = list_archive(reader)
+        differences = list(call.compare(listing.details()))
+        if not differences and any(name.rpartition("/")[2] == "postmaster.pid" for name in listing.entries):
+            raise CannotRestoreHere(
+                "it has the files of a running PostgreSQL server, and such a copy may not start",
+                "add a dump under databases or command_sources, then list the volume under verify.skip_restore",
+            )
+        return differences
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
         from drkit.sources.volumes.volume_archive import printable_name

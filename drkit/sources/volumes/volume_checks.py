@@ -19,7 +19,8 @@ from drkit.sources.volumes.volume_source import claim_sources
 def check_volumes(config: Config, api: KubeApi) -> str:
     """Locate the selected claims. Access to their nodes has its own checks."""
     sources = claim_sources(config.volumes, api, lambda _: None)
-    if not sources and not select_claims(config.volumes, list_items(api, CLAIMS)):
+    is_required = not all(entry.optional for entry in config.volumes)
+    if is_required and not sources and not select_claims(config.volumes, list_items(api, CLAIMS)):
         raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
     return (
         "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)

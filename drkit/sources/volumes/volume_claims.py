@@ -50,7 +50,7 @@ class VolumePath:
 
 
 def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Ref, tuple[str, ...]]:
-    """Return the vaults for each claim that ``volumes`` selects. A claim selected by name need not exist."""
+    """Return the vaults for each claim that ``volumes`` selects. A missing one counts unless it is optional."""
     existing = list(claims)
     vaults_by_claim: dict[Ref, tuple[str, ...]] = {}
     for entry in entries:
@@ -61,7 +61,8 @@ def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -
 
 def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Ref]:
     if entry.claim is not None:
-        return [Ref.parse(entry.claim)]
+        named = Ref.parse(entry.claim)
+        return [] if entry.optional and named not in map(claim_key, claims) else [named]
     return [
         claim_key(claim)
         for claim in claims

@@ -140,7 +140,8 @@ def claim_sources(
     Raises:
         SourceFailed: the claims cannot be listed.
     """
-    all_claims = list_items(api, volume_claims.CLAIMS) if any(entry.claim is None for entry in entries) else []
+    needs_list = any(entry.claim is None or entry.optional for entry in entries)
+    all_claims = list_items(api, volume_claims.CLAIMS) if needs_list else []
     bound = [claim for claim in all_claims if fields.text(claim, "spec", "volumeName")]  # the others have no data
     return [
         ClaimSource(claim, api, node, vaults) for claim, vaults in volume_claims.select_claims(entries, bound).items()
