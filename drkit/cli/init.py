@@ -41,7 +41,9 @@ def init(
     ] = None,
     spare: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help=_SPARE_HELP)] = None,
     dns_command: Annotated[str, typer.Option(metavar="PROGRAM", help="Sets a DNS record: NAME TYPE VALUE….")] = "",
-    manual_traffic: Annotated[bool, typer.Option("--manual-traffic", help="You move the traffic yourself.")] = False,
+    no_traffic: Annotated[
+        bool, typer.Option("--no-traffic", help="The cluster has no public traffic to move.")
+    ] = False,
     external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
     config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
@@ -75,7 +77,7 @@ def init(
             skip_volumes=tuple(skip_volume or ()),
             spares=tuple(spare or ()),
             dns_command=dns_command,
-            manual_traffic=manual_traffic,
+            no_traffic=no_traffic,
         ),
         host_key=accept_host_key,
         upload_keys=upload_keys,

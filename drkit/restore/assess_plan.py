@@ -111,16 +111,18 @@ def assess_targets(backups: Backups) -> list[Finding]:
         if targets[name].creates_servers or blocked == targets.keys():
             findings[name] = findings[name].replace(severity=Severity.ERROR, exit_code=PreflightFailed.exit_code)
     if needs_rebuild and not rebuilds:
-        findings[""] = Finding(
-            severity=Severity.WARNING,
-            code=NO_REBUILD,
-            subject="rebuild",
-            message=f"there is no target {NEW_CLUSTER}: the cluster could not be rebuilt",
-            hint="HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS",
-        )
+        findings[""] = _missing_rebuild_target(config)
     elif findings and all(findings[name].severity is not Severity.OK for name in rebuilds):
         findings |= {name: findings[name].replace(code=NO_REBUILD) for name in rebuilds}
     return list(findings.values())
+
+
+def _missing_rebuild_target(config: Config) -> Finding:
+    problem, hint = f"there is no target {NEW_CLUSTER}", "HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS"
+    if NEW_CLUSTER in config.targets:
+        problem, hint = f"the target {NEW_CLUSTER} has no spare servers", "drkit init --spare ADDRESS"
+    message = f"{problem}: the cluster could not be rebuilt"
+    return Finding(severity=Severity.WARNING, code=NO_REBUILD, subject="rebuild", message=message, hint=hint)
 
 
 def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding, bool]:
@@ -136,9 +138,9 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
         message, hint = f"a {subject} would be refused: {reasons}", f"drkit restore --to {name} --plan"
         if any("HCLOUD_TOKEN" in error.hint for error in probed):
             hint = "HCLOUD_TOKEN=… drkit init"
-    elif probe and assessment.unmoved_traffic and not backups.config.targets[name].manual_traffic:
+    elif probe and assessment.unmoved_traffic and not backups.config.targets[name].no_traffic:
         message = f"a {subject} would not move the traffic: {assessment.unmoved_traffic}"
-        hint = "drkit init --dns-command PROGRAM  # or --manual-traffic"
+        hint = "drkit init --dns-command PROGRAM  # or --no-traffic"
     else:
         severity, message, hint = Severity.OK, "the plan is ready", ""
     passing = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)

@@ -238,6 +238,7 @@ def _read_restore_report(path: Path, cluster: str, accept: Callable[[RestoreRepo
         report.rto_seconds,
         max((source.age for source in report.sources), default=None),
         finished=report.verified,
+        report=str(report.report),
         unrestored=len(report.partial) if report.finished else 0,
         unverified=len(report.unverified) if report.finished else 0,
     )

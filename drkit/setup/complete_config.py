@@ -58,7 +58,7 @@ class SetupChoices:
     skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
     dns_command: str = ""
-    manual_traffic: bool = False
+    no_traffic: bool = False
     token: str = field(default="", repr=False)
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
@@ -167,8 +167,8 @@ def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
         update_config(file, _hetzner_settings(file, name, choices.token, machines, hosts))
     if name not in load_config(file).targets:
         return
-    if choices.manual_traffic:
-        update_config(file, {("targets", name, "manual_traffic"): True})
+    if choices.no_traffic:
+        update_config(file, {("targets", name, "no_traffic"): True})
     if choices.dns_command:
         entries = _dns_entries(_written(file, "targets", name, "dns") or hosts, choices.dns_command)
         update_config(file, {("targets", name, "dns"): entries})
@@ -221,7 +221,7 @@ def _dns_entries(entries: Sequence[Any], command: str) -> list[dict[str, Any]]:
     if program is None:
         raise UsageError(f"--dns-command {command}: no such program")
     if not entries:
-        raise UsageError("--dns-command: no Ingress has a host", "without public traffic: drkit init --manual-traffic")
+        raise UsageError("--dns-command: no Ingress has a host", "without public traffic: drkit init --no-traffic")
     names = dict.fromkeys(entry if isinstance(entry, str) else entry["name"] for entry in entries)
     return [{"name": name, "command": [str(Path(program).absolute())]} for name in names]
 

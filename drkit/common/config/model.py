@@ -125,17 +125,18 @@ class Config(Model):
 
     @property
     def rebuild_targets(self) -> list[str]:
-        """The targets for a disaster: the one that the runbooks name, or else those with servers of their own."""
-        clusters = {name: target for name, target in self.targets.items() if not target.databases_only}
-        if NEW_CLUSTER in clusters:
-            return [NEW_CLUSTER]
+        """The targets that would not be lost with the cluster. If the runbooks name one of them, only that."""
         live = {server.address or server.name for server in self.cluster.servers}
-        return [
+        spare = [
             name
-            for name, target in clusters.items()
-            if target.creates_servers
-            or live.isdisjoint(server.address for server in target.servers if isinstance(server, Server))
+            for name, target in self.targets.items()
+            if not target.databases_only
+            and (
+                target.creates_servers
+                or live.isdisjoint(host.address for host in target.servers if isinstance(host, Server))
+            )
         ]
+        return [NEW_CLUSTER] if NEW_CLUSTER in spare else spare
 
     def skips_volume(self, claim: Ref) -> bool:
         return any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)

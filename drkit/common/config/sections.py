@@ -416,8 +416,8 @@ class Target(Model):
     """The name of the private network for the new servers."""
     dns: list[str | DnsName] = []
     """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
-    manual_traffic: bool = False
-    """Tells ``drkit status`` that the cluster has no public traffic, or that you move it yourself."""
+    no_traffic: bool = False
+    """Tells ``drkit status`` that there is no traffic to move: none is public, or the cluster opens a tunnel."""
     ssh: SshConfig = SshConfig()
     """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new servers."""
     k3s: K3sInstallation = K3sInstallation()

@@ -24,7 +24,6 @@ from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.text_format import format_age
 from drkit.common.values import Ref
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
-from drkit.providers.hetzner.storage_box import FULL_HINT
 from drkit.restore.assess_plan import NO_REBUILD
 from drkit.service.monitor.cluster_status import (
     OVERDUE,
@@ -35,6 +34,7 @@ from drkit.service.monitor.cluster_status import (
     ClusterStatus,
     LastVerification,
 )
+from drkit.service.monitor.job_events import DRILLS, REHEARSAL
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
 from drkit.steps.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points import archive_names
@@ -123,7 +123,7 @@ def _check_vaults(facts: StatusFacts) -> Iterator[Finding]:
     unreachable = [vault for vault in facts.vaults if not vault.reachable and not vault.busy]
     if busy:
         text = f"vault {', '.join(busy)} is in use, possibly by a backup, and cannot be read now"
-        yield _risk(VAULTS_BUSY, text, "try again when the job has finished: drkit schedule show")
+        yield _risk(VAULTS_BUSY, text, "drkit schedule show")
     elif unreachable and len(unreachable) == len(facts.vaults):
         errors = "; ".join(f"{vault.name}: {vault.error}" for vault in unreachable)
         yield _loss("vaults", f"no vault can be read: {errors}", "drkit check")
@@ -172,7 +172,7 @@ def _check_unread_archives(facts: StatusFacts) -> Iterator[Finding]:
 def _check_storage_boxes(facts: StatusFacts) -> Iterator[Finding]:
     for box in {vault.storage_box.id: vault.storage_box for vault in facts.vaults if vault.storage_box}.values():
         if box.nearly_full:
-            yield _risk(f"storage-box/{box.id}", f"Storage Box {box.name} is {box.fill_level}", FULL_HINT)
+            yield _risk(f"storage-box/{box.id}", f"Storage Box {box.name} is {box.fill_level}", "drkit prune")
     for vault in facts.vaults:
         if vault.storage_box_error:
             text = f"the fill level of vault {vault.name} is unknown: {vault.storage_box_error}"
@@ -210,7 +210,8 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
             key = hashlib.sha256(archive_names.strip_point_ids(problem).encode()).hexdigest()[:_KEY_DIGEST_LENGTH]
             yield _risk(f"problem/{key}", problem, "drkit verify")
     for notice in shrinkage_findings(facts.shrinkage):
-        yield notice.replace(severity=Severity.ERROR)
+        hint = f"drkit accept-loss shrinkage/{notice.subject.rpartition('/')[2]}  # or drkit undo"
+        yield notice.replace(severity=Severity.ERROR, hint=hint)
     for volume in facts.status.volumes:
         name = Ref(volume.namespace, volume.claim)
         text = f"the volume {volume} is not backed up"
@@ -219,7 +220,7 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
 
 def _check_verification_failures(facts: StatusFacts) -> Iterator[Finding]:
     for key, text in facts.verification_failures.items():
-        hint = "do not change the vault until you know the cause; then: drkit verify --deep"
+        hint = "drkit runbook verification-failed"
         yield _risk(f"verification-failed/{key}", f"verification failed: {key}: {text}", hint)
 
 
@@ -243,11 +244,13 @@ def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
     for name, trial in facts.failed_trials.items():
         source = sources.get(name)
         if not (source and (source.removed or (source.verified_at and source.verified_at > trial.at))):
-            text = f"{name} was {READ_NOT_RESTORED}: {trial.message}"
-            findings[name] = _risk(f"deep-verification/{name}", text, trial.hint)
+            text = f"{name} was {READ_NOT_RESTORED}: {trial.message} ({trial.hint})"
+            findings[name] = _risk(f"deep-verification/{name}", text, "drkit verify --deep")
     for name in sorted(facts.restore_skipped):
         text = f"{name} is {READ_NOT_RESTORED}: verify.skip_restore lists it"
-        findings[name] = _note(f"deep-verification/{name}", text, "test its restore yourself")
+        findings[name] = _note(
+            f"deep-verification/{name}", text, f"drkit restore --only {shlex.quote(name)} --to TARGET"
+        )
     return findings
 
 
@@ -295,7 +298,7 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
     for restore in facts.restores:
         if restore.unrestored:
             text = f"the last restore to {restore.target} ({format_timestamp(restore.started)}) was partial"
-            yield _note(f"restore/{restore.target}", text, f"see the report of restore {restore.restore}")
+            yield _note(f"restore/{restore.target}", text, f"xdg-open {shlex.quote(restore.report)}")
         elif not (restore.finished or restore.unverified):
             text = f"the last restore to {restore.target} ({format_timestamp(restore.started)}) did not finish"
             yield _note(f"restore/{restore.target}", text, f"drkit restore --to {restore.target} --resume")
@@ -314,6 +317,7 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys) or 'drkit.yaml'}"
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
+        hint = "drkit init --ssh-key FILE" if "cluster.ssh.key" in escrow.missing else hint
     elif not escrow.was_opened:
         text = "the escrow bundle was never opened: it may be damaged, or its private key lost"
         bundle, key = shlex.quote(escrow.local_file or "FILE"), shlex.quote(escrow.local_key or "PRIVATE_KEY")
@@ -345,8 +349,9 @@ def _check_setup(facts: StatusFacts) -> Iterator[Finding]:
 def _check_job(now: datetime, job: JobFacts) -> Iterator[Finding]:
     if job.failing:
         detail = f": {job.summary}" if job.summary else ""
-        yield _risk(f"job/{job.name}", f"the job {job.name} is failing{detail}", "drkit schedule show")
+        hint = "drkit schedule show" if job.kind in {DRILLS, REHEARSAL} else f"drkit schedule once {job.name}"
+        yield _risk(f"job/{job.name}", f"the job {job.name} is failing{detail}", hint)
     elif job.due is not None and (late := (now - job.due).total_seconds()) > LATE_SECONDS:
         text = f"the job {job.name} should have run {format_age(late)} ago"
-        hint = "check that the scheduler is running: drkit schedule show"
+        hint = "drkit schedule show"
         yield _risk(f"job/{job.name}/missed", text, hint, code=OVERDUE)

@@ -91,6 +91,7 @@ class RestoreFacts:
     """The number of items that a restore which ran to its end could not restore."""
     unverified: int = 0
     """The number of sources that it restored, but could not verify."""
+    report: str = ""
 
     @property
     def outcome(self) -> str:
