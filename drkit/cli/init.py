@@ -74,6 +74,7 @@ def init(
         choices=SetupChoices(
             offsite=offsite,
             external_schedule=external,
+            ssh_key=login.key,
             skip_volumes=tuple(skip_volume or ()),
             spares=tuple(spare or ()),
             dns_command=dns_command,

@@ -32,12 +32,14 @@ from drkit.setup.checks.hetzner_checks import probe_token
 from drkit.setup.complete_config import SetupChoices, relocate_vaults
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
+    READ_TOKEN_VARIABLE,
     TOKEN_VARIABLE,
     DiscoveredCluster,
     InitOptions,
     discover_cluster,
 )
 from drkit.setup.protect import SOURCES, complete_config, protect
+from drkit.setup.setup_lock import lock_setup
 from drkit.setup.vault_access import connect_vaults
 from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
 from drkit.vault.borg import require_creatable
@@ -78,6 +80,11 @@ def default_config() -> Path:
 
 def run_init(request: InitRequest) -> None:
     """Create or complete a setup, and show its status. Exit with 3 if a part has failed."""
+    with lock_setup(request.to, "drkit init", reporter()):
+        _set_up(request)
+
+
+def _set_up(request: InitRequest) -> None:
     file, location = request.to.resolve(), parse_vault_location(request.options.vault)
     request = replace(request, options=replace(request.options, vault=location))
     document: dict[str, object] = {}
@@ -117,6 +124,10 @@ def _create_setup(request: InitRequest) -> SetupResult:
     discovery, dsn = _choose_database(request, discovery)
     if request.interactive and not (discovery.database or discovery.machines):
         discovery = _ask_for_cluster(options) or discovery
+    if request.interactive and not request.config_only:  # the question for the token follows
+        discovery = discovery.replace(
+            missing=tuple(item for item in discovery.missing if TOKEN_VARIABLE not in item.hint)
+        )
     if not request.as_json:
         _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
     discovery = _choose_name_and_vault(request, discovery)
@@ -147,7 +158,9 @@ def _require_same_setup(request: InitRequest) -> None:
     given = (
         (options.name, config.cluster.name),
         (options.kubeconfig and options.kubeconfig.absolute(), config.cluster.kubeconfig),
-        *((getattr(options.login, key), getattr(config.cluster.ssh, key)) for key in ("key", "known_hosts", "port")),
+        (options.login.key, config.cluster.ssh.key or options.login.key),
+        (options.login.known_hosts, config.cluster.ssh.known_hosts),
+        (options.login.port, config.cluster.ssh.port),
     )
     differs = any(new and new != old for new, old in given) or request.database not in {"", *databases}
     if differs or request.config_only or not (config.cluster.is_configured or databases):
@@ -173,6 +186,7 @@ def _read_choices(request: InitRequest) -> SetupChoices:
     return replace(
         request.choices,
         token=read(TOKEN_VARIABLE, "A rebuild at Hetzner needs a Read & Write token.", needed=needs_target),
+        read_token=request.options.environment.get(READ_TOKEN_VARIABLE, "").strip(),
         notify_url=read(
             "NOTIFY_URL", "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC.", needed=not config.notify.urls
         ),

@@ -34,9 +34,11 @@ from drkit.setup.checks.hetzner_checks import probe_token
 from drkit.setup.config_file import BACKUP_SCHEDULES, make_vault_keys
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
+    READ_TOKEN_VARIABLE,
     SSH_KEY_FILE,
     TOKEN_FILE,
     TOKEN_VARIABLE,
+    DiscoveredProject,
     ingress_urls,
     match_project,
 )
@@ -55,11 +57,13 @@ class SetupChoices:
 
     offsite: bool = False
     external_schedule: bool = False
+    ssh_key: Path | None = None
     skip_volumes: tuple[str, ...] = ()
     spares: tuple[str, ...] = ()
     dns_command: str = ""
     no_traffic: bool = False
     token: str = field(default="", repr=False)
+    read_token: str = field(default="", repr=False)
     notify_url: str = field(default="", repr=False)
     ping_url: str = field(default="", repr=False)
 
@@ -87,6 +91,8 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     config, changes = load_config(file), Changes()
     if choices.offsite:
         changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
+    if choices.ssh_key and config.cluster.is_configured and not config.cluster.ssh.key:
+        changes["cluster", "ssh", "key"] = str(choices.ssh_key)
     if choices.skip_volumes:
         changes[("skip_volumes",)] = list(dict.fromkeys((*config.skip_volumes, *choices.skip_volumes)))
     if choices.external_schedule:
@@ -179,6 +185,19 @@ def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
         )
 
 
+def add_read_token(file: Path, token: str) -> Iterator[str]:
+    """Give the backups a token of their own, so that only restores and drills read the one that can write."""
+    cluster = load_config(file).cluster
+    if not (token and cluster.is_configured):
+        return
+    if probe_token(register_secret(token), READ_TOKEN_VARIABLE, needs_write=False)[1]:
+        raise ConfigurationError(f"{READ_TOKEN_VARIABLE}: the token can write", "use one with the permission Read")
+    _require_project(READ_TOKEN_VARIABLE, token, cluster_machines(cluster, connect_cluster(cluster)), ())
+    stored = _store(file, f"{slug(cluster.name)}.read-token", token)
+    update_config(file, {("cluster", "token"): stored})
+    yield f"stored: {stored['file']}"
+
+
 def _spare_settings(config: Config, machines: Sequence[NodeView], addresses: Sequence[str]) -> Changes:
     if NEW_CLUSTER in config.targets and config.targets[NEW_CLUSTER].creates_servers:
         raise UsageError(f"--spare: the target {NEW_CLUSTER} creates its own servers", "omit --spare")
@@ -197,13 +216,12 @@ def _hetzner_settings(file: Path, name: str, token: str, machines: Sequence[Node
         return {}
     config = load_config(file)
     probe_token(register_secret(token), TOKEN_VARIABLE, needs_write=True)
-    found = match_project(project.read_project(token, project.cloud_endpoint()), machines, hosts)
-    if found is None:
-        raise ConfigurationError(
-            f"{TOKEN_VARIABLE}: no server of its project belongs to the cluster", "check the token"
-        )
+    found = _require_project(TOKEN_VARIABLE, token, machines, hosts)
     settings: Changes = {("targets", name, "provider"): "hetzner", ("targets", name, "dns"): list(found.dns)}
     tokens: list[KeyPath] = [("cluster", "token"), ("targets", name, "token")]
+    if config.drills.provider is None:
+        settings["drills", "provider"] = "hetzner"
+        tokens.append(("drills", "token"))
     written = loader.read_settings(loader.read_config_text(file), [*settings, *tokens])
     replaced = (Secret(env=TOKEN_VARIABLE), Secret(file=file.with_name(TOKEN_FILE)))
     tokens = [path for path in tokens if written[path] is None]
@@ -214,6 +232,15 @@ def _hetzner_settings(file: Path, name: str, token: str, machines: Sequence[Node
     ]
     changes = {path: value for path, value in settings.items() if value and written[path] is None}
     return changes | {path: _store(file, TOKEN_FILE, token) for path in tokens}
+
+
+def _require_project(
+    variable: str, token: str, machines: Sequence[NodeView], hosts: Sequence[str]
+) -> DiscoveredProject:
+    found = match_project(project.read_project(token, project.cloud_endpoint()), machines, hosts)
+    if found is None:
+        raise ConfigurationError(f"{variable}: no server of its project belongs to the cluster", "check the token")
+    return found
 
 
 def _dns_entries(entries: Sequence[Any], command: str) -> list[dict[str, Any]]:

@@ -302,9 +302,12 @@ def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
 def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:
     yield _line("    provider: hetzner", "creates servers, network, firewall and load balancer")
     yield _line(f"    token: {_TOKEN}", "needs Read & Write")
+    yield yaml_comment("Without the next four, the new servers are like those in the backup.", 4)
+    yield _disabled(f"    server_type: {yaml_scalar(project.server_type)}", "one type for all")
+    yield _disabled(f"    location: {yaml_scalar(project.location)}", "one location for all")
+    yield _disabled(f"    servers: {_flow_list(servers)}", "control plane nodes")
+    yield _disabled(f"    agents: {_flow_list(agents)}", "worker nodes")
     for key, value, comment in (
-        ("server_type", project.server_type, "type of the new servers; same as now"),
-        ("location", project.location, "location of the new servers; same as now"),
         ("image", project.image, "operating system; same as now"),
         ("load_balancer", project.load_balancer, "reused if it exists, otherwise recreated"),
         ("network", project.network, "reused if it exists, otherwise recreated"),
@@ -313,8 +316,6 @@ def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list
             yield _line(f"    {key}: {yaml_scalar(value)}", comment)
         else:
             yield _disabled(f"    {key}: …", comment.partition(";")[0])
-    yield _line(f"    servers: {_flow_list(servers)}", "control plane nodes")
-    yield _line(f"    agents: {_flow_list(agents)}", "worker nodes")
     yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
     yield _disabled(f"    dns: {_flow_list(project.dns)}", "DNS names to point at the new cluster as the last step")
 

@@ -44,6 +44,7 @@ T = TypeVar("T")
 
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
+READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
 PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vault-keys.pub"
 """ssh-copy-id requires this suffix."""
@@ -230,7 +231,7 @@ def _find_key_file(reached: Sequence[NodeView], login: SshLogin, search: _Search
         for file in default_key_files() if reached else ():
             if not any(pool.map(_test_login, reached, repeat(replace(login, key=file)))):
                 return file
-    hint = "set cluster.ssh.key to the private key's file, or the escrow bundle will be incomplete"
+    hint = "the escrow bundle needs cluster.ssh.key: drkit init --ssh-key FILE"
     search.missing.append(
         Finding(subject="SSH key", message="no default key in ~/.ssh logs in to the nodes", hint=hint)
     )

@@ -12,6 +12,7 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config, read_config_text
+from drkit.common.config.sections import Secret
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
@@ -20,13 +21,21 @@ from drkit.service.monitor.notifier import Notifier
 from drkit.service.read_status import read_status
 from drkit.service.schedule.install_service import install_schedule
 from drkit.setup.checks.hetzner_checks import check_token_scope
-from drkit.setup.complete_config import Ask, SetupChoices, add_basics, add_notification, add_sources, add_target
-from drkit.setup.discover import TOKEN_FILE
+from drkit.setup.complete_config import (
+    Ask,
+    SetupChoices,
+    add_basics,
+    add_notification,
+    add_read_token,
+    add_sources,
+    add_target,
+)
+from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.vault.site import Site, open_site
 
 SOURCES = "sources"
 """The subject of the findings about added sources."""
-_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "deep-verification", "restore to ")
+_FIXED_BY_A_BACKUP = ("points", "source/", "vault", "volume/", "wal/", "deep-verification", "restore to ")
 
 
 def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Finding]:
@@ -36,8 +45,13 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt(SOURCES, add_sources(file, ask))
     target = list(_attempt("target", add_target(file, choices)))
     yield from target
+    yield from _attempt("token", add_read_token(file, choices.read_token))
     if choices.token and not any(step.is_failure for step in target) and file.with_name(TOKEN_FILE).exists():
-        yield check_token_scope(load_config(file), choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
+        config = load_config(file)
+        yield check_token_scope(config, choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
+        if config.cluster.token == Secret(file=file.with_name(TOKEN_FILE)):
+            message, hint = "backups use it too, but need only a read-only one", f"{READ_TOKEN_VARIABLE}=… drkit init"
+            yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
 def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterator[Finding]:

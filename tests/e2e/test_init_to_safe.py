@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.common.config import secrets
 from drkit.common.config.loader import find_config, load_config, update_config
 from drkit.setup.complete_config import add_sources
 from drkit.sources.kinds import discover_sources
@@ -104,16 +105,20 @@ def test_cluster_at_hetzner(
 
     update_config(file, {("targets", "new-cluster", "token"): {"env": "HCLOUD_TOKEN"}})
     assert risks()["restore to new-cluster"] == "HCLOUD_TOKEN=… drkit init"
-    update_config(file, {("targets",): None})
+    update_config(file, {("targets",): None, ("drills",): None})
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
+    monkeypatch.setenv("HCLOUD_READ_TOKEN", api.read_only_token)
     assert "never opened" in drkit("init").stdout
+    token = load_config(file).cluster.token
+    assert token
+    assert secrets.fetch(token, "cluster.token") == api.read_only_token
     open_new_bundle()
     drkit("status")
 
 
 def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
-    assert "there is no target new-cluster" in drkit(*INIT).stdout
-    assert "has no spare servers" in drkit("init", "--spare", "127.0.0.1").stdout  # as after an adoption
+    assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
+    assert "has no spare servers" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
     assert "would not move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
     assert "the traffic will not move" in drkit("restore", "--to", "new-cluster", "--plan").stdout
     drkit("init", "--dns-command", "true")

@@ -162,7 +162,7 @@ def _cluster(config: Config, job: CronJobSpec, secret: SecretKeys) -> dict[str, 
     if cluster.servers:
         section["servers"] = [_present_fields(server, "name", "address") for server in cluster.servers]
     if cluster.token is not None:
-        section["token"] = {"file": secret.require("hcloud-token", "cluster.token")}
+        section["token"] = {"file": secret.require("hcloud-token", "cluster.token: read-only, never that of a target")}
     return section
 
 

@@ -102,7 +102,8 @@ def test_cluster_is_discovered_and_written_without_secrets(
         assert secret not in output
     config = load_config(tmp_path / "drkit.yaml")
     assert [server.name for server in config.cluster.servers] == ["k3s-mgr"]
-    assert config.targets["new-cluster"].server_type == "cax11"
+    assert config.targets["new-cluster"].provider == "hetzner"
+    assert "server_type: cax11" in text
     assert config.drills.database == "postgres/main-db"
     assert config.health == []
     assert "localhost" in text
