@@ -6,7 +6,7 @@ import dataclasses
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -25,18 +25,26 @@ from drkit.cli.common import (
 from drkit.cli.restore_options import (
     AcceptLossOption,
     AtOption,
+    EscrowOption,
     ExpectPointOption,
     FromVaultOption,
+    GiveUpOption,
     IdentityOption,
     ModeOption,
     NamespaceOption,
+    NoAdoptOption,
+    OldIsDeadOption,
     OnlyOption,
     PathOption,
     PlanOption,
     PointOption,
+    ReplaceOption,
+    ResumeOption,
     StrictOption,
+    SwitchOffOption,
     TakeOption,
     TargetOption,
+    VolumesOption,
     missing_target_error,
     parse_mode,
     parse_namespace_renames,
@@ -44,6 +52,9 @@ from drkit.cli.restore_options import (
     parse_taken,
 )
 from drkit.common.errors import UsageError
+
+if TYPE_CHECKING:
+    from drkit.vault.site import Site
 
 
 def add_to(app: typer.Typer) -> None:
@@ -70,35 +81,15 @@ def restore(
     namespace: NamespaceOption = None,
     strict: StrictOption = False,
     plan: PlanOption = False,
-    volumes: Annotated[
-        str,
-        typer.Option(metavar="backup|existing", help="Which data wins if a volume or file still exists."),
-    ] = "",
-    resume: Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")] = False,
-    give_up: Annotated[
-        list[str] | None,
-        typer.Option(metavar="SOURCE", help="Go on without this source; its workloads stay suspended."),
-    ] = None,
-    replace: Annotated[
-        bool,
-        typer.Option("--replace", help="Power off the old servers first, and give their names to the new ones."),
-    ] = False,
-    old_is_dead: Annotated[
-        bool,
-        typer.Option(
-            "--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."
-        ),
-    ] = False,
-    switch_off: Annotated[
-        bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
-    ] = False,
-    escrow: Annotated[
-        Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
-    ] = None,
+    volumes: VolumesOption = "",
+    resume: ResumeOption = False,
+    give_up: GiveUpOption = None,
+    replace: ReplaceOption = False,
+    old_is_dead: OldIsDeadOption = False,
+    switch_off: SwitchOffOption = False,
+    escrow: EscrowOption = None,
     identity: IdentityOption = None,
-    no_adopt: Annotated[
-        bool, typer.Option("--no-adopt", help="Leave drkit.yaml as it is, and take no backup of the new cluster.")
-    ] = False,
+    no_adopt: NoAdoptOption = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -111,7 +102,6 @@ def restore(
         reporter().note(f"opening {escrow}")
     from drkit.restore.request_checks import check_options
     from drkit.steps.request import RestoreRequest, parse_paths
-    from drkit.vault.site import open_site
 
     request = RestoreRequest(
         target=to,
@@ -142,20 +132,25 @@ def restore(
             repeat_config_in_hints(ctx, config_file if to and not plan else None)
         if not to:
             raise missing_target_error(config_file)
-        site = dataclasses.replace(open_site(config_file), started=started)
-        with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
-            from drkit.cli.restore_output import adopt_if_due, reporting, show_plan, show_report
-            from drkit.restore import open_backups, run
+        site = _open_for_restore(config_file, from_vault, started)
+        from drkit.cli.restore_output import adopt_if_due, preview_restore, run_restore, show_plan, show_report
 
-            open_backups.import_restorers()
         if plan:
-            with reporter() as progress:
-                preview = (run.preview_resume if resume else run.preview_restore)(site, request, progress)
-            show_plan(preview, as_json=as_json)
+            show_plan(preview_restore(site, request, resume=resume), as_json=as_json)
             return
-        with reporting(site, confirm) as (ask, progress_bars):
-            report = (run.resume if resume else run.restore)(site, request, ask, progress_bars)
+        report = run_restore(site, request, confirm, resume=resume)
         show_report(report if no_adopt else adopt_if_due(site, report, identity), as_json=as_json)
+
+
+def _open_for_restore(config_file: Path | None, from_vault: str, started: float) -> Site:
+    from drkit.vault.site import open_site
+
+    site = dataclasses.replace(open_site(config_file), started=started)
+    with site.reading_ahead(from_vault):  # listing the vaults takes about as long as these imports
+        from drkit.restore import open_backups, run  # noqa: F401
+
+        open_backups.import_restorers()
+    return site
 
 
 @handle_errors

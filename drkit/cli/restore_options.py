@@ -87,6 +87,32 @@ StrictOption = Annotated[
 AcceptLossOption = Annotated[
     bool, typer.Option("--accept-data-loss", help="Continue despite the loss of data that a refusal has named.")
 ]
+VolumesOption = Annotated[
+    str,
+    typer.Option(metavar="backup|existing", help="Which data wins if a volume or file still exists."),
+]
+ResumeOption = Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")]
+GiveUpOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="SOURCE", help="Go on without this source; its workloads stay suspended."),
+]
+ReplaceOption = Annotated[
+    bool,
+    typer.Option("--replace", help="Power off the old servers first, and give their names to the new ones."),
+]
+OldIsDeadOption = Annotated[
+    bool,
+    typer.Option("--old-is-dead", help="Skip checking and fencing the old cluster. Use only if it is gone for good."),
+]
+SwitchOffOption = Annotated[
+    bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
+]
+EscrowOption = Annotated[
+    Path | None, typer.Option(metavar="BUNDLE", help="Take drkit.yaml and all keys from this escrow bundle.")
+]
+NoAdoptOption = Annotated[
+    bool, typer.Option("--no-adopt", help="Leave drkit.yaml as it is, and take no backup of the new cluster.")
+]
 
 
 def missing_target_error(config_file: Path | None) -> UsageError:

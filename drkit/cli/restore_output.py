@@ -16,10 +16,11 @@ from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
+from drkit.restore import run
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_report
 from drkit.restore.restore_report import PlanPreview, RestoreReport
-from drkit.steps.request import RestoreMode
+from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restorer import RestoredTable
 from drkit.vault.site import Site
 
@@ -38,6 +39,18 @@ def reporting(site: Site, confirmation: str = "") -> Iterator[tuple[Callable[[st
 
         shown.enter_context(progress)
         yield confirm, progress
+
+
+def preview_restore(site: Site, request: RestoreRequest, *, resume: bool) -> PlanPreview:
+    """Return the plan of a new or an interrupted restore."""
+    with reporter() as progress:
+        return (run.preview_resume if resume else run.preview_restore)(site, request, progress)
+
+
+def run_restore(site: Site, request: RestoreRequest, confirmation: str, *, resume: bool) -> RestoreReport:
+    """Start or continue a restore, with progress and prompts."""
+    with reporting(site, confirmation) as (ask, progress):
+        return (run.resume if resume else run.restore)(site, request, ask, progress)
 
 
 def show_table(table: RestoredTable, *, as_json: bool) -> None:
