@@ -219,7 +219,7 @@ def _hetzner_settings(file: Path, name: str, token: str, machines: Sequence[Node
     found = _require_project(TOKEN_VARIABLE, token, machines, hosts)
     settings: Changes = {("targets", name, "provider"): "hetzner", ("targets", name, "dns"): list(found.dns)}
     tokens: list[KeyPath] = [("cluster", "token"), ("targets", name, "token")]
-    if config.drills.provider is None:
+    if config.drills.provider is None and name not in config.targets:
         settings["drills", "provider"] = "hetzner"
         tokens.append(("drills", "token"))
     written = loader.read_settings(loader.read_config_text(file), [*settings, *tokens])
@@ -263,6 +263,6 @@ def _written(file: Path, *path: str) -> list[Any]:
 
 
 def _append_sources(file: Path, lists: Mapping[str, Sequence[Any]]) -> None:
-    """What drkit has found has no typing error, and may be deleted without an edit of the file."""
+    """Mark them optional: a name that drkit has found is not mistyped, so a missing source was deleted."""
     for key, entries in lists.items():
         update_config(file, {(key,): [*_written(file, key), *(entry | {"optional": True} for entry in entries)]})

@@ -13,11 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from cronsim import CronSim
 
-from drkit.common.config.job_sections import JobConfig
+from drkit.common.config.job_sections import JobConfig, ScheduleConfig
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
@@ -88,7 +89,7 @@ def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tup
         file: the absolute path of the configuration, which is passed to each command.
         in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
     """
-    jobs = (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_lag_jobs(config, file))
+    jobs = (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
     return tuple(job for job in jobs if not (in_pods and job.kind == NOTIFY))  # a pod knows only its own job
 
 
@@ -123,14 +124,16 @@ def _backup_jobs(config: Config, file: Path, *, in_pods: bool = False) -> Iterat
             yield ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
 
 
+def _make_job(
+    schedule: ScheduleConfig, kind: str, settings: JobConfig, uses: frozenset[str], *arguments: str
+) -> ScheduledJob:
+    times = CronSchedule(settings.cron, schedule.time_zone)
+    return ScheduledJob(kind, kind, times, settings.limit or schedule.limit, arguments, uses)
+
+
 def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({CLUSTER_RESOURCE})
-
-    def make_job(kind: str, settings: JobConfig, uses: frozenset[str], *arguments: str) -> ScheduledJob:
-        times = CronSchedule(settings.cron, schedule.time_zone)
-        return ScheduledJob(kind, kind, times, settings.limit or schedule.limit, arguments, uses)
-
-    common = _common_options(file)
+    make_job, common = partial(_make_job, schedule), _common_options(file)
     if schedule.prune is not None:
         yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
     if schedule.verify is not None:
@@ -143,10 +146,6 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # Do not delete objects from the cluster while a drill measures it.
         yield make_job(REAP, schedule.reap, cluster, "rehearse", "stop", "--expired", *common)
-    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
-        yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
-    if schedule.notify is not None and config.notify.urls and config.cluster.kubeconfig != "in-cluster":
-        yield make_job(NOTIFY, schedule.notify, vaults, "notify", *common)
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
         yield make_job(
@@ -169,13 +168,18 @@ def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
     return ("rehearse", "start", *_common_options(file))  # fails and asks for a target; the other jobs still run
 
 
-def _lag_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule = config.schedule
+def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    schedule, vaults, common = config.schedule, frozenset(config.vaults), _common_options(file)
+    make_job = partial(_make_job, schedule)
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
-        arguments = ("schedule", "archive", "--check", *_common_options(file))
-        times = CronSchedule("*/10 * * * *", schedule.time_zone)
-        yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))
+        yield make_job(
+            WAL_LAG, JobConfig(cron="*/10 * * * *"), frozenset({WAL}), "schedule", "archive", "--check", *common
+        )
+    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
+        yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
+    if schedule.notify is not None and config.notify.urls and config.cluster.kubeconfig != "in-cluster":
+        yield make_job(NOTIFY, schedule.notify, vaults, "notify", *common)
 
 
 def _common_options(file: Path) -> tuple[str, ...]:
