@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -160,7 +161,8 @@ def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
         find_config(None).with_name("k3s.notify-url").write_text(f"json://{inbox.address}/")
         drkit("schedule", "once", "notify")
         assert "the volume default/raw" in str(inbox.sent)
-    drkit("accept-loss", "--all", "--confirm", "k3s")
-    drkit("init", "--skip-volume", "default/r*")
+    (hint,) = (hint for subject, hint in risks().items() if subject.startswith("shrinkage"))
+    drkit(*shlex.split(hint, comments=True)[1:], "--confirm", "k3s")
+    drkit("init", "--skip-volume", "default/r*", "--skip-volume", "default/db")  # its volume was retained
     take_escrow_away()
     drkit("status")

@@ -98,6 +98,8 @@ def _signing_key(job: CronJobSpec, secret: SecretKeys) -> str:
 def _schedule(config: Config, job: CronJobSpec) -> dict[str, Any]:
     """Return a schedule with only this job. Backups are scheduled in their vault instead."""
     section: dict[str, Any] = {"time_zone": job.times.zone, "limit": job.limit}
+    if config.notify.urls:
+        section["notify"] = None
     for key in ("prune", "verify", "verify_deep", "drills"):
         entry = getattr(config.schedule, key)
         if job.job_name == key.replace("_", "-"):

@@ -178,7 +178,7 @@ def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         )
     if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
         yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
-    if schedule.notify is not None and config.notify.urls and config.cluster.kubeconfig != "in-cluster":
+    if schedule.notify is not None and config.notify.urls:
         yield make_job(NOTIFY, schedule.notify, vaults, "notify", *common)
 
 

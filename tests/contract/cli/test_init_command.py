@@ -180,7 +180,7 @@ def test_default_key_that_logs_in_is_recorded_for_the_escrow(
     (tmp_path / ".ssh").mkdir()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / ".ssh/id_ed25519"], check=True)
     options = ("--ssh-port", str(host.port), "--ssh-known-hosts", str(host.known_hosts), "--force")
-    assert "hint: set cluster.ssh.key" in init(tmp_path, *options)[1]
+    assert "needs cluster.ssh.key" in init(tmp_path, *options)[1]
     assert load_config(tmp_path / "drkit.yaml").cluster.ssh.key is None
 
     key = tmp_path / ".ssh/id_rsa"

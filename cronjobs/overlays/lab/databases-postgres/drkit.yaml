@@ -17,6 +17,7 @@ notify:
   - file: /etc/drkit/secrets/notify-url-0
 schedule:
   limit: 43200.0
+  notify: null
   prune: null
   time_zone: Europe/Berlin
   verify: null

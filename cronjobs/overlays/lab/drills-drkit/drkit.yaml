@@ -35,6 +35,7 @@ schedule:
     cron: "30 1 * * 6"
     suite: nightly
   limit: 43200.0
+  notify: null
   prune: null
   time_zone: Europe/Berlin
   verify: null
