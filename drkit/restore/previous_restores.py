@@ -52,6 +52,13 @@ def find_adoptable(config: Config, restores: Sequence[RestoreSummary]) -> Restor
     return next((item for item in finished if item.restore_id >= config.cluster.restored_by), None)
 
 
+def find_database_restore(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the newest finished restore to a target that has only databases."""
+    targets = {name for name, target in config.targets.items() if target.databases_only}
+    finished = (item for item in restores if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    return next((item for item in finished if item.plan.target in targets), None)
+
+
 def find_unadopted(config: Config) -> RestoreSummary | None:
     """Return the restore that has replaced the configured cluster."""
     summary = find_adoptable(config, read_previous(config))

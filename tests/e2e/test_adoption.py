@@ -6,7 +6,7 @@ import getpass
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -290,12 +290,19 @@ def test_old_machine_that_still_backs_up_does_not_hide_the_new_cluster(machine: 
     drkit("restore", "--to", "spare", "--plan")
 
 
-def test_database_that_still_answers_keeps_its_address(machine: Machine, postgres: LabPostgres) -> None:
-    Path("spare").write_text(postgres.address("postgres"))
-    update_config(machine.file, {("targets", "new", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]})
-    before = load_config(machine.file).databases
-    switch_config(machine.file, machine.finish_restore())
-    assert load_config(machine.file).databases == before
+def test_backups_follow_a_restored_database_once_the_old_one_is_lost(
+    machine: Machine, postgres: LabPostgres, absent_database: Callable[..., str]
+) -> None:
+    machine.patch.setenv("SPARE_DSN", postgres.address(absent_database("adopted")))
+    spare = {"spare": {"databases": [{"name": "shop", "dsn": {"env": "SPARE_DSN"}}]}}
+    update_config(machine.file, {("cluster",): {"name": "shop"}, ("targets",): spare})
+    drkit("backup")
+    drkit("restore", "--to", "spare")
+    assert "backups still read shop at the old address" in drkit("adopt").stdout
+    Path("dsn").write_text(postgres.address("dropped"))
+    assert "backups now read it there" in drkit("adopt").stdout
+    machine.patch.delenv("SPARE_DSN")
+    drkit("backup")
 
 
 def start_database(stack: ExitStack, lab_directory: Path, note: str) -> LabPostgres:

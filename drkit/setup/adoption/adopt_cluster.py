@@ -27,7 +27,7 @@ from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter, unexpected_error
 from drkit.common.text_format import join_truncated
-from drkit.restore.previous_restores import find_adoptable, find_conflicting, read_previous
+from drkit.restore.previous_restores import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_result, save_report
 from drkit.restore.restore_report import RestoreReport, build_report
@@ -47,7 +47,7 @@ _RETRY = "drkit adopt"
 
 
 def adopt_cluster(file: Path, identity: Path | None, reporter: Reporter) -> tuple[Finding, ...]:
-    """Adopt the last cluster that this machine has restored, or else the configured one.
+    """Adopt the last cluster or databases that this machine has restored, or else the configured ones.
 
     Raises:
         PreflightFailed: the last rebuild is unfinished.
@@ -57,7 +57,7 @@ def adopt_cluster(file: Path, identity: Path | None, reporter: Reporter) -> tupl
     if (unfinished := find_conflicting(restores)) and not unfinished.finished:
         target = unfinished.plan.target
         raise PreflightFailed(f"the restore to {target} is unfinished", f"drkit restore --to {target} --resume")
-    summary = find_adoptable(config, restores)
+    summary = find_adoptable(config, restores) or find_database_restore(config, restores)
     history = read_history(summary.path) if summary else None
     findings = tuple(_Adoption(file, history, identity, reporter).run())
     if history:

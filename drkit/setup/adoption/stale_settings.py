@@ -27,11 +27,6 @@ def find_stale_settings(config: Config, file: Path, history: RestoreHistory) -> 
 def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tuple[str, str]]:
     name = history.plan.target
     target = config.targets.get(name, Target())
-    owner = find_name_owner(config.cluster.name, besides=file)
-    if owner and owner[1].cluster.restored_by != history.restore_id:
-        yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
-    if config.cronjobs.model_dump(exclude_defaults=True):
-        yield "the CronJobs need the new servers and host keys", "drkit cronjobs render --to DIR, then apply them"
     if moved := [entry.name for entry, _ in find_moved_databases(config, history)]:
         yield (
             f"backups still read {', '.join(moved)} at the old address",
@@ -39,6 +34,13 @@ def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tup
         )
     if target.datastore_endpoint or target.databases or (target.servers and not target.creates_servers):
         yield f"targets.{name} is now in use", "give it unused servers or databases for the next disaster"
+    if not history.plan.machines:
+        return
+    owner = find_name_owner(config.cluster.name, besides=file)
+    if owner and owner[1].cluster.restored_by != history.restore_id:
+        yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
+    if config.cronjobs.model_dump(exclude_defaults=True):
+        yield "the CronJobs need the new servers and host keys", "drkit cronjobs render --to DIR, then apply them"
     servers = {created.server.name for created in CreatedServer.all_of(history).values()}
     for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():
         if token and target.provider == HETZNER and target.token not in (None, token):

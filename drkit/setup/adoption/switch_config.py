@@ -47,7 +47,7 @@ def switch_config(file: Path, history: RestoreHistory) -> None:
     """
     with lock_target(history.plan.target):
         config = loader.load_config(file)
-        if config.cluster.restored_by != history.restore_id:
+        if history.plan.machines and config.cluster.restored_by != history.restore_id:
             changes = _Switch(file, config, history).prepare()
             before = loader.read_settings(loader.read_config_text(file), changes)
             _previous_settings(file, history.restore_id).write(list(before.items()))
