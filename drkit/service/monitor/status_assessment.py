@@ -244,8 +244,8 @@ def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
     for name, trial in facts.failed_trials.items():
         source = sources.get(name)
         if not (source and (source.removed or (source.verified_at and source.verified_at > trial.at))):
-            text = f"{name} was {READ_NOT_RESTORED}: {trial.message} ({trial.hint})"
-            findings[name] = _risk(f"deep-verification/{name}", text, "drkit verify --deep")
+            text = f"{name} was {READ_NOT_RESTORED}: {trial.message}"
+            findings[name] = _risk(f"deep-verification/{name}", text, trial.hint)
     for name in sorted(facts.restore_skipped):
         text = f"{name} is {READ_NOT_RESTORED}: verify.skip_restore lists it"
         findings[name] = _note(
