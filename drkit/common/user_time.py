@@ -6,9 +6,13 @@ import re
 from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
-_UNITS: Final = ("seconds", "minutes", "hours", "days", "weeks")
-_AGO: Final = re.compile(r"(\d{1,6}) ?([a-z]+) ago")
-_TIME_OF_DAY: Final = re.compile(r"(\d\d?):(\d\d)(?::(\d\d))?")
+_UNITS: Final = {
+    spelling: unit
+    for unit, short in {"seconds": "secs", "minutes": "mins", "hours": "hrs", "days": "d", "weeks": "wks"}.items()
+    for spelling in (unit, unit.removesuffix("s"), unit[0], short, short.removesuffix("s"))
+}
+_DURATION: Final = r"(\d{1,6}(?:\.\d+)? ?|an? )([a-z]+) ?"
+_TIME_OF_DAY: Final = re.compile(r"(?:at )?(\d\d?):(\d\d)(?::(\d\d))?")
 _DAYS_AGO: Final = {"": 0, "today": 0, "yesterday": 1}
 _EXPECTED: Final = "expected a time such as 2026-03-01T04:00:00Z, '14:29 yesterday' or '2 hours ago'"
 
@@ -22,7 +26,7 @@ def parse_user_time(text: str, now: datetime) -> datetime:
     try:
         moment = _parse(text.strip(), now)
         first, second = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
-    except (ValueError, OverflowError) as error:
+    except (ValueError, OverflowError, KeyError) as error:
         raise ValueError(_EXPECTED) from error
     if first != second:
         raise ValueError(f"the clocks were changed at that time; choose {first.isoformat()} or {second.isoformat()}")
@@ -30,11 +34,15 @@ def parse_user_time(text: str, now: datetime) -> datetime:
 
 
 def _parse(text: str, now: datetime) -> datetime:
-    if ago := _AGO.fullmatch(text.lower()):
-        (unit,) = (name for name in _UNITS if name.startswith(ago[2]))
-        return now - timedelta(**{unit: int(ago[1])})
-    clock, day = _TIME_OF_DAY.search(text), _TIME_OF_DAY.sub("", text, count=1).strip().lower()
+    words = " ".join(text.lower().split())
+    if re.fullmatch(f"now|(?:{_DURATION})+ ago", words):
+        for number, unit in re.findall(_DURATION, words):
+            now -= timedelta(**{_UNITS[unit]: 1 if number.startswith("a") else float(number)})
+        return now
+    zone = UTC if " utc" in words else None
+    clock, day = _TIME_OF_DAY.search(words), _TIME_OF_DAY.sub("", words.replace(" utc", ""), count=1).strip()
     if clock and day in _DAYS_AGO:
         hour, minute, second = map(int, clock.groups("0"))
-        return datetime.combine(now.astimezone().date() - timedelta(days=_DAYS_AGO[day]), time(hour, minute, second))
-    return datetime.fromisoformat(text.replace(" UTC", "Z"))
+        date = now.astimezone(zone).date() - timedelta(days=_DAYS_AGO[day])
+        return datetime.combine(date, time(hour, minute, second), zone)
+    return datetime.fromisoformat(words.upper().replace(" UTC", "Z"))

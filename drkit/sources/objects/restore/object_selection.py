@@ -9,7 +9,7 @@ verified. ``--only`` accepts these selectors::
     manifests/NAMESPACE/KIND/NAME      one object
     manifests/-[/KIND[/NAME]]          cluster-scoped objects
 
-KIND is case-insensitive: ``Deployment``, ``deployments``, or with its group, ``clusters.postgresql.cnpg.io``.
+KIND is written as for kubectl: ``Deployment``, ``deployments``, ``deploy``, or ``clusters.postgresql.cnpg.io``.
 """
 
 from __future__ import annotations
@@ -35,6 +35,19 @@ MANIFESTS_SOURCE: Final = "manifests"
 NO_NAMESPACE: Final = "-"
 _MAX_SEGMENTS: Final = 4
 _MAX_SUGGESTIONS: Final = 3
+_SHORT_NAMES: Final = {
+    "configmaps": "cm",
+    "cronjobs": "cj",
+    "daemonsets": "ds",
+    "deployments": "deploy",
+    "horizontalpodautoscalers": "hpa",
+    "ingresses": "ing",
+    "persistentvolumeclaims": "pvc",
+    "persistentvolumes": "pv",
+    "serviceaccounts": "sa",
+    "services": "svc",
+    "statefulsets": "sts",
+}
 _RELATED_KINDS: Final = frozenset({"Namespace", "Service", "Endpoints", "PersistentVolume", "PersistentVolumeClaim"})
 """Core kinds whose objects decide how other objects are restored."""
 
@@ -329,8 +342,8 @@ def _suggest(selector: ObjectSelector, kind: Resource, obj: Object) -> list[str]
 
 
 def _matches_kind(kind: Resource, text: str) -> bool:
-    names = {kind.kind, kind.plural, f"{kind.plural}.{kind.group}" if kind.group else kind.plural}
-    return text.lower() in {name.lower() for name in names}
+    name, _, group = text.lower().partition(".")
+    return name in {kind.kind.lower(), kind.plural, _SHORT_NAMES.get(kind.plural)} and group in {"", kind.group}
 
 
 @dataclass(frozen=True)
