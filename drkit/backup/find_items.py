@@ -6,16 +6,18 @@ import fnmatch
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
 from drkit.backup.read_backup import read_backup
 from drkit.backup.renamed_sources import current_names
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
 from drkit.sources.kinds import expected_sources, kind_of
+from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.steps.source_kind import ItemState
 from drkit.vault.points.point import Point
 from drkit.vault.points.selection import SelectedSource, is_removed
@@ -64,7 +66,12 @@ def find_items(site: Site, pattern: str, reporter: Reporter) -> FoundItems:
     """
     catalog = site.read_catalog()
     catalog.find("latest")
-    search = _Search(site, pattern, reporter, [problem.message for problem in catalog.problems])
+    search = _Search(
+        site,
+        _with_full_name(pattern, known_sources(catalog.points)),
+        reporter,
+        [problem.message for problem in catalog.problems],
+    )
     backups: dict[str, list[SelectedSource]] = {}
     current = current_names(catalog.points)
     for point in catalog.points:
@@ -100,6 +107,16 @@ def _trace_items(listings: Sequence[_Listing]) -> Iterator[FoundItem]:
         yield FoundItem(name=name, versions=tuple(versions), missing_since=missing_since)
 
 
+def _with_full_name(pattern: str, sources: set[str]) -> str:
+    """Expand a selector that is no part of the name that it stands for, such as ``database/docfast``."""
+    with suppress(UsageError):
+        selector = resolve_selector(pattern, sources)
+        name = f"{selector.name}:{selector.item}" if selector.item else selector.name
+        if selector.name in sources and pattern.removesuffix("/") not in name:
+            return name
+    return pattern
+
+
 def _compile(pattern: str) -> Callable[[str], object]:
     return re.compile(fnmatch.translate(f"*{pattern.replace('[', '[[]')}*"), re.IGNORECASE).match
 
@@ -108,6 +125,7 @@ class _Search:
     def __init__(self, site: Site, pattern: str, reporter: Reporter, problems: list[str]) -> None:
         self._site, self._pattern, self._reporter, self.problems = site, pattern, reporter, problems
         self._matches = _compile(pattern)
+        self._last_read: dict[tuple[str, str], Mapping[str, ItemState]] = {}
 
     def list_backups(self, backups: Sequence[SelectedSource]) -> Iterator[_Listing]:
         """Yield the matching items in each readable backup of one source."""
@@ -127,7 +145,7 @@ class _Search:
             yield _Listing(backup.point, matching, is_complete=backup.source.ok)
 
     def _should_read(self, backups: Sequence[SelectedSource]) -> bool:
-        source, size = backups[0].source, sum(backup.source.size for backup in backups)
+        source, size = backups[0].source, sum({backup.source.sha256: backup.source.size for backup in backups}.values())
         if not kind_of(source).reads_to_list or size <= _MAX_UNASKED_BYTES:
             return True
         if self._matches(source.name):
@@ -140,4 +158,7 @@ class _Search:
         return False
 
     def _read(self, backup: SelectedSource) -> Mapping[str, ItemState]:
-        return read_backup(self._site, backup, kind_of(backup.source).list_items, self._reporter)
+        kind, archive = kind_of(backup.source), (backup.source.name, backup.source.sha256)
+        if not (kind.reads_to_list and archive in self._last_read):
+            self._last_read = {archive: read_backup(self._site, backup, kind.list_items, self._reporter)}
+        return self._last_read[archive]

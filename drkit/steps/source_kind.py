@@ -225,7 +225,7 @@ class SourceKind(Generic[D]):
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
         """Return the files at or below the paths, for ``drkit points files``."""
-        raise UsageError(f"{entry.name} has no list of files", "name a volume; drkit points show lists the sources")
+        raise UsageError(f"{entry.name} has no list of files", "name a volume; drkit find NAMESPACE/ lists objects")
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
         """Return what ``drkit find`` searches in a source. Each name is the source's, ``/`` or ``:``, and a path."""
