@@ -106,3 +106,42 @@ def test_failed_swap_changes_nothing_and_can_be_resumed(shop: Site) -> None:
         assert superuser.execute("table note").fetchall() == [("oops",)]
     assert "is saved in point" in shop.run("restore", "--to", "here", "--resume", "--confirm", "shop").err
     assert query(shop) == "good"
+
+
+def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
+    query(
+        shop,
+        """set role app; create schema "a b"; create table "a b".t (id serial, n int generated always as identity);
+        create view v as table note; create domain d as int; create function f() returns int return 1;
+        select lo_create(7)""",
+    )
+    shop.run("backup")
+    query(shop, "create role tester", "postgres")
+    query(shop, "create database staging owner tester", "postgres")
+    query(shop, "revoke connect on database staging from public; alter database staging set app.mail = 'off'")
+    assert "warning" not in shop.run(*UNDO, "--as", "staging").out
+    query(
+        shop,
+        'set role tester; insert into "a b".t default values; drop view v; drop domain d; drop function f',
+        "staging",
+    )
+    assert [query(shop, f"show {name}", "staging") for name in ("app.mail", "work_mem")] == ["off", "4MB"]
+    assert not query(shop, "select has_database_privilege('app', 'staging', 'connect')")
+    assert query(shop, "select datdba::regrole::text from pg_database where datname = 'shop'") == "app"
+
+
+@pytest.mark.hours
+def test_database_with_pg_cron_is_restored_as_the_hint_says(tmp_path: Path, lab_directory: Path) -> None:
+    settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": "shop"}
+    with start_server(lab_directory, None, **settings) as server:
+        site = Site(tmp_path, server.postgres, forked=True)
+        query(site, "create database shop", "postgres")
+        query(site, "create extension pg_cron; select cron.schedule('0 0 1 1 *', 'vacuum')")
+        site.write({"shop": "shop"})
+        site.run("backup")
+        query(site, "delete from cron.job")
+        (statement,) = re.findall(r"(?s)select pg_terminate.*;", site.run(*UNDO, expect=14).err)
+        with site.connect("postgres") as session:
+            session.execute(statement)
+        site.run(*UNDO)
+        assert query(site, "select command from cron.job") == "vacuum"

@@ -20,3 +20,13 @@ def test_undo_needs_a_time_and_reaches_it(shop: Shop) -> None:
     shop.site.run("backup")
     shop.site.run("restore", "--to", "spare")
     assert shop.restored() == ["only in the WAL"]
+
+
+@pytest.mark.hours
+def test_dropped_database_needs_no_time(shop: Shop) -> None:
+    shop.write("good")
+    shop.site.run("backup")
+    shop.sql("drop database shop with (force)", database="postgres")
+    shop.site.run("backup", expect=3)
+    assert "it is restored as last seen" in shop.site.run("undo", "database/shop", "--confirm", "shop").err
+    assert shop.sql("select note from notes") == "good"

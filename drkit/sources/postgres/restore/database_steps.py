@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
+from drkit.cluster.sql.sql_session import quote_identifier, quote_literal
 from drkit.cluster.views.postgres_views import PostgresView
 from drkit.common.config.sections import LiveTarget, source_matches, source_names
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty, UsageError
@@ -179,8 +180,9 @@ class LoadDatabase(DatabaseStep):
             return
         if not request.new_name:
             _require_time(context, self.source)
+            _refuse_cron(database)
         elif (original := database.details.properties["owner"]) != owner:
-            yield PlannedChange(f"give {name} to the role {original}: its owner {owner} may lose access")
+            yield PlannedChange(f"keep {owner} as the owner of {name}, in place of {original}")
         yield PlannedChange(
             f"replace database {name}, disconnect its clients, and keep the current one under another name",
             overwrites=self._source_of_copy(context) if request.new_name else self.source,
@@ -305,18 +307,26 @@ class VerifyDatabase(DatabaseStep):
         return StepResult(compared=("row counts",), not_compared=("table checksums",))
 
 
+class RenamedDatabase(StepResult):
+    """A copy that replaces a database has that one's properties."""
+
+    has_own_properties: bool
+
+
 class RenameDatabase(DatabaseStep):
     """Publishes a verified database."""
 
     action = "rename-database"
     title = "give the staging database its final name"
 
-    def run(self, call: StepCall) -> None:
-        database = self.target(call)
+    def run(self, call: StepCall) -> RenamedDatabase:
+        database, is_copy = self.target(call), bool(call.context.request.new_name)
         name = database.destination.database
-        if database.swaps and swap_database(database, kept := kept_name(name, call.context.restore_id)):
+        kept = kept_name(name, call.context.restore_id)
+        if replaced := database.swaps and swap_database(database, kept, is_copy=is_copy):
             call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
         load_and_verify.rename_database(database)
+        return RenamedDatabase(has_own_properties=replaced and is_copy)
 
 
 class RestoreProperties(DatabaseStep):
@@ -327,6 +337,8 @@ class RestoreProperties(DatabaseStep):
     title = "restore the database's owner, privileges, settings and comment"
 
     def run(self, call: StepCall) -> None:
+        if any(isinstance(result, RenamedDatabase) and result.has_own_properties for result in call.inputs):
+            return
         database = self.target(call)
         for difference in load_and_verify.restore_properties(database, resumed=call.is_retry or database.swaps):
             call.warn(difference)
@@ -338,6 +350,17 @@ def other_name(request: RestoreRequest, database: str) -> str:
     if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
         raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")
     return name or database
+
+
+def _refuse_cron(database: TargetDatabase) -> None:
+    if "pg_cron" in database.details.versions.extensions:
+        name = database.destination.database
+        raise TargetNotEmpty(
+            f"{name} has pg_cron, which cannot be loaded beside the live database",
+            "stop the applications, run this as one line in another database, and repeat the command:\n"
+            f"select pg_terminate_backend(pid) from pg_stat_activity where datname = {quote_literal(name)};"
+            f" alter database {quote_identifier(name)} rename to {quote_identifier(kept_name(name, 'undo'))};",
+        )
 
 
 def _require_time(context: RestoreContext, source: str) -> None:

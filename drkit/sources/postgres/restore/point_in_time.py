@@ -25,6 +25,7 @@ from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.wal_history import (
     MAX_LAG_SECONDS,
+    DatabaseDropped,
     DumpChoice,
     RecoveryChoice,
     SourceHistory,
@@ -149,7 +150,8 @@ class PointInTimeRecovery:
         for subject in subjects:
             for source in subject.required:
                 dump = self._dumps.get(source)
-                self._losses += predict_absence(subject.history, subject.choice, source, subject.at, dump)
+                for absence in predict_absence(subject.history, subject.choice, source, subject.at, dump):
+                    self._report_absence(absence)
         self._settle()
         template = "{} is first recovered to {} from its WAL, which replaces its dumps above"
         return [
@@ -175,6 +177,16 @@ class PointInTimeRecovery:
             self._settle()
             subjects, self._dropped = self._dropped, []
         return points
+
+    def _report_absence(self, absence: DrkitError) -> None:
+        """Without a time, an undo asks for the last state of a dropped database, so that is no loss."""
+        if isinstance(absence, DatabaseDropped) and self._request.is_undo and not self._request.at:
+            time = format_timestamp(absence.existed)
+            self.warnings.append(
+                f"{absence.message}; it is restored as last seen, at {time}; --at can name a later time"
+            )
+        else:
+            self._losses.append(absence)
 
     def _settle(self) -> None:
         """Raise the losses, unless the user has accepted them.
@@ -333,7 +345,7 @@ class PointInTimeRecovery:
         name = locate_database(configured, marks, server.databases)
         if name is None:
             existed = last_existence(history, configured, server.time)
-            self._losses.append(refuse_absence(source, server.time, existed, dump))
+            self._report_absence(refuse_absence(source, server.time, existed, dump))
             if existed:
                 choice = RecoveryChoice(windows=windows_for(history.windows, existed))
                 self._dropped.append(replace(subject, choice=choice, at=existed, required=[source], takes_all=False))

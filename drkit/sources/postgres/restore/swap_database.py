@@ -8,7 +8,9 @@ lock keeps new ones out. A second session ends them during that time.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from concurrent.futures import wait
+from typing import Any
 
 from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.common import process
@@ -41,6 +43,16 @@ _NEW_DATABASE: dict[str, object] = {
     "privileges": None,
     "settings": [],
 }
+# REASSIGN OWNED would also give away the original database. A column's sequence follows its table.
+_OWNED_OBJECTS = """
+select case o.type when 'statistics object' then 'statistics' else o.type end, o.identity
+  from pg_catalog.pg_shdepend, pg_catalog.pg_identify_object(classid, objid, 0) o
+ where dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
+   and deptype = 'o' and pg_catalog.pg_get_userbyid(refobjid) = {}
+   and o.type not in ('extension', 'default acl', 'user mapping',
+                      'event trigger', 'subscription', 'foreign-data wrapper')
+   and (classid, objid) not in (select d.classid, d.objid from pg_catalog.pg_depend d where d.deptype = 'e')
+ order by o.type <> 'schema', o.type = 'sequence'"""
 
 
 def kept_name(database: str, restore_id: str) -> str:
@@ -58,8 +70,12 @@ def find_owner(server: DatabaseServer) -> str | None:
     return str(row[0]) if row else None
 
 
-def swap_database(database: TargetDatabase, kept: str) -> bool:
-    """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent."""
+def swap_database(database: TargetDatabase, kept: str, *, is_copy: bool) -> bool:
+    """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent.
+
+    Args:
+        is_copy: the backup is of another database, so the live one keeps its owner, privileges and settings.
+    """
 
     def step(server: DatabaseServer, _: int) -> bool:
         outside = server.with_database("template1" if server.database == "postgres" else "postgres")
@@ -67,16 +83,34 @@ def swap_database(database: TargetDatabase, kept: str) -> bool:
         with connect(outside) as session, connect(outside) as second:
             if has_own_staging(session, server):
                 require_verified(session, server, staging_name(server.database))
+                properties: Mapping[str, Any] = {**database.details.properties, "comment": None}
+                if is_copy and database_exists(session, server.database):
+                    properties = _hand_over(server, properties["owner"])
                 terminate_stale_sessions(session, staging_server(server))
                 session.execute("begin")  # after an error, the end of the session rolls it back
                 if database_exists(session, server.database):
                     _rename_live(session, second, server, kept)
                 publish_staging(session, server)
-                _set_properties(session, server.database, database)
+                _set_properties(session, server.database, properties)
                 session.execute("commit")
             return database_exists(session, kept)
 
     return retry_on_failover(database.destination, step)
+
+
+def _hand_over(server: DatabaseServer, original_owner: str) -> Mapping[str, Any]:
+    """Give the staged objects of the original's owner to the live database's owner. Return the live properties."""
+    with database_session(server) as session:
+        session.execute("set search_path = ''")
+        properties = system_catalog.read_properties(session)
+    owner = str(properties["owner"])
+    with database_session(staging_server(server)) as session:
+        # A superuser has access anyway, and must not become the owner of another role's functions.
+        query = "select rolsuper from pg_catalog.pg_roles where rolname = "
+        if owner != original_owner and not fetch_one(session, query + quote_literal(owner))[0]:
+            for kind, name in session.execute(_OWNED_OBJECTS.format(quote_literal(original_owner))).fetchall():
+                session.execute(f"alter {kind} {name} owner to {quote_identifier(owner)}")
+    return properties
 
 
 def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer, kept: str) -> None:
@@ -96,9 +130,8 @@ def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer
     renaming.result()
 
 
-def _set_properties(session: SqlSession, name: str, database: TargetDatabase) -> None:
+def _set_properties(session: SqlSession, name: str, original: Mapping[str, Any]) -> None:
     """Set what clients depend on. A later step adds the comment, and reports what was refused here."""
-    original = {**database.details.properties, "comment": None}
     owner = f"alter database {quote_identifier(name)} owner to {quote_identifier(str(original['owner']))}"
     for statement in (owner, *system_catalog.property_statements(name, original, _NEW_DATABASE)):
         session.execute("savepoint property")

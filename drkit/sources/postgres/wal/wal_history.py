@@ -326,6 +326,17 @@ def predict_absence(
             yield refuse_absence(source, time, last_existence(history, name, time), dump)
 
 
+class DatabaseDropped(NoSuchPoint):
+    """A database no longer existed at the requested time, but the WAL has an earlier state of it."""
+
+    def __init__(self, source: str, time: datetime, existed: datetime) -> None:
+        super().__init__(
+            f"{source} was dropped: the database no longer existed at {format_timestamp(time)}",
+            f"for its last state: {_at(existed)}, or add --accept-data-loss",
+        )
+        self.existed = existed
+
+
 def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: DumpChoice | None) -> DrkitError:
     """Return the loss for a database that the recovered server does not have."""
     if existed is None:
@@ -333,10 +344,7 @@ def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: 
         return refuse_fallback(
             source, NoSuchPoint(f"the database did not exist at {format_timestamp(time)}", hint), dump
         )
-    return NoSuchPoint(
-        f"{source} was dropped: the database no longer existed at {format_timestamp(time)}",
-        f"for its last state: {_at(existed)}, or add --accept-data-loss",
-    )
+    return DatabaseDropped(source, time, existed)
 
 
 def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[datetime, datetime]]:
