@@ -159,3 +159,9 @@ def format_size(count: float) -> str:
 def join_host_port(address: str, port: int) -> str:
     """Return ``address:port``, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def printable_name(name: str) -> str:
+    """Escape a file name for JSON and terminals."""
+    text = name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

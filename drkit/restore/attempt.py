@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import shlex
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 
 from drkit.common import process
@@ -80,16 +80,19 @@ class Attempt:
             self._backups.recover(context, self._record)
         self._recoveries, self.has_only_recovered = plan.recovery_steps, True
 
-    def execute(self, plan: RestorePlan) -> RestoreReport:
-        """Run the preflight checks and the remaining steps. The report of a failed attempt is saved too."""
+    def execute(
+        self, plan: RestorePlan, guard: Callable[[RestoreContext], AbstractContextManager[object]] = nullcontext
+    ) -> RestoreReport:
+        """Run the preflight checks and, inside ``guard``, the remaining steps. A failed attempt gets a report too."""
         plan = plan.after(self._recoveries)
         for warning in (*plan.warnings, *plan.risks):
             self._backups.reporter.warn(warning)
-        executor = PlanExecutor(self._context(plan), self._record, report_image_pulls)
+        context = self._context(plan)
+        executor = PlanExecutor(context, self._record, report_image_pulls)
         executor.preflight()
-        self.has_only_recovered = False
         prepare_report_page()
-        with self._recording(plan):
+        with guard(context), self._recording(plan):
+            self.has_only_recovered = False
             try:
                 executor.run(plan.steps)
                 self._record(StatusEntry(status=RunStatus.FINISHED))

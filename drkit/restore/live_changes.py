@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from drkit.backup.create_point import create_point
 from drkit.common.clock import SystemClock
-from drkit.common.errors import DrkitError, Interrupted, NoSuchPoint, PreflightFailed
-from drkit.common.progress import Reporter
+from drkit.common.errors import DrkitError, Interrupted, PreflightFailed
+from drkit.common.progress import NullTask
 from drkit.restore.open_backups import Backups
 from drkit.sources.kinds import discover_named, find_kind
 from drkit.steps.plan_contents import PlannedChange
-from drkit.steps.request import RestoreRequest
 from drkit.steps.source_discovery import start_discovery
-from drkit.steps.step import RestorePlan
-from drkit.vault.points.descriptor import SourceEntry
+from drkit.steps.step import RestoreContext, RestorePlan, StepCall
+from drkit.steps.step_results import StepMessage
+from drkit.target.admin_api import AdminApi
 from drkit.vault.site import Site
 
 
@@ -33,45 +34,75 @@ def list_changes(backups: Backups, plan: RestorePlan, done: Collection[str] = ()
         )
 
 
-def save_overwritten(site: Site, request: RestoreRequest, changes: Sequence[PlannedChange], reporter: Reporter) -> str:
-    """Store the sources that the changes overwrite in a point of their own. Return the command that brings them back.
-
-    Raises:
-        PreflightFailed: a source could not be saved.
-    """
-    selectors = list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
-    if request.no_save or not selectors:
-        return ""
-    try:
-        point, entries = _save(site, {find_kind(text).restorer.source_selector(text) for text in selectors}, reporter)
-    except Interrupted:
-        raise
-    except DrkitError as error:
-        hints = (error.hint, "to overwrite it without a copy, run drkit undo with --no-save")
-        raise PreflightFailed(
-            f"cannot save the current state, so it was not changed: {error.message}", "\n".join(filter(None, hints))
-        ) from error
-    reporter.note(f"the current state is saved in point {point}")
-    if request.paths:
-        existed = (path for path in request.paths if _has_items(site, entries[0], request.replace(paths=(path,))))
-        selectors = [f"{entries[0].name}:{path}" for path in existed]
-    return shlex.join(["drkit", "undo", *selectors, "--point", point]) if selectors else ""
+def removal_commands(changes: Sequence[PlannedChange]) -> Iterator[str]:
+    """Yield the commands that delete the created objects. drkit leaves that to the user: it can cost their data."""
+    created = [change.creates for change in changes if change.creates]
+    for namespace in sorted({item.namespace for item in created}):
+        if ("", f"namespaces/{namespace}") not in created:
+            names = (item.name for item in created if item.namespace == namespace)
+            yield shlex.join(["kubectl", "delete", *(("-n", namespace) if namespace else ()), *names])
 
 
-def _has_items(site: Site, entry: SourceEntry, request: RestoreRequest) -> bool:
-    try:
-        find_kind(entry.kind).restorer.require_items(site.vaults, entry, request)
-    except NoSuchPoint:
-        return False
-    return True
+class LiveData:
+    """What an undo overwrites. Once that is saved, ``revert`` is the command that brings it back."""
 
+    def __init__(self, site: Site, changes: Sequence[PlannedChange]) -> None:
+        self._site, self.revert = site, ""
+        self._selectors = list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
+        self._sources = {find_kind(text).restorer.source_selector(text) for text in self._selectors}
+        self._needs_pods = any(change.needs_pods for change in changes)
 
-def _save(site: Site, names: set[str], reporter: Reporter) -> tuple[str, list[SourceEntry]]:
-    sources = discover_named(start_discovery(site.config), names)
-    if missing := names - {source.name for source in sources}:
-        raise PreflightFailed(f"a backup does not find {', '.join(sorted(missing))}")
-    outcome = create_point(site, sources, SystemClock(), reporter, before_undo=True)
-    sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
-    if missing := names - {entry.name for entry in sealed if entry.ok or entry.traits.usable_if_partial}:
-        raise PreflightFailed(f"the backup of {', '.join(sorted(missing))} failed")
-    return outcome.descriptor.id, sealed
+    @contextmanager
+    def protect(self, context: RestoreContext) -> Iterator[None]:
+        """Stop the applications, and save the data in a point of its own. They run again however the block ends.
+
+        Raises:
+            PreflightFailed: a source could not be saved.
+        """
+        with ExitStack() as stack:
+            if self._sources and not context.request.no_save:
+                if not self._needs_pods:
+                    self._stop_writers(context, stack, saved=False)
+                self._save(context)
+            try:
+                self._stop_writers(context, stack, saved=True)
+                yield
+            except DrkitError as error:
+                error.hint = "\n".join(filter(None, (error.hint, self.revert and f"to revert: {self.revert}")))
+                raise
+
+    def _stop_writers(self, context: RestoreContext, stack: ExitStack, *, saved: bool) -> None:
+        def report(message: StepMessage) -> None:
+            (context.reporter.warn if message.message_type == "warning" else context.reporter.note)(str(message.value))
+
+        for step in context.plan.steps:
+            call = StepCall(step=step, context=context, is_retry=False, task=NullTask(), record=report)
+            stack.enter_context(step.stop_writers(call, self._sources, saved=saved))
+
+    def _save(self, context: RestoreContext) -> None:
+        try:
+            point = self._create_point(context)
+        except Interrupted:
+            raise
+        except DrkitError as error:
+            hints = (error.hint, "name only what was lost; or overwrite it without a copy: --no-save")
+            raise PreflightFailed(
+                f"cannot save the current state, so it was not changed: {error.message}", "\n".join(filter(None, hints))
+            ) from error
+        context.reporter.note(f"the current state is saved in point {point}")
+        selectors = [f"{self._selectors[0]}:{path}" for path in context.request.paths] or self._selectors
+        self.revert = shlex.join(["drkit", "undo", *selectors, "--point", point])
+
+    def _create_point(self, context: RestoreContext) -> str:
+        discovery = start_discovery(self._site.config)
+        if discovery.api and context.plan.pending.offline_sources:
+            # The account for backups may not start the pod that mounts the volume of a stopped application.
+            discovery = replace(discovery, api=context.shared(AdminApi).reader())
+        sources = discover_named(discovery, self._sources)
+        if missing := self._sources - {source.name for source in sources}:
+            raise PreflightFailed(f"a backup does not find {', '.join(sorted(missing))}")
+        outcome = create_point(self._site, sources, SystemClock(), context.reporter, before_undo=True)
+        sealed = [entry for entry in outcome.descriptor.sources if entry.stored and entry.vault not in outcome.unsealed]
+        if missing := self._sources - {entry.name for entry in sealed if entry.ok or entry.traits.usable_if_partial}:
+            raise PreflightFailed(f"the backup of {', '.join(sorted(missing))} failed")
+        return outcome.descriptor.id

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.restore.open_backups import Backups
 from drkit.sources.kinds import find_kind, kind_of
-from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_selector
+from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_archived
 from drkit.steps.request import RestoreRequest, parse_paths
-from drkit.steps.restorer import TableRestorer
+from drkit.steps.restorer import Contents, TableRestorer
 from drkit.vault.points.selection import SelectedSource
 
 
@@ -26,7 +26,7 @@ def resolve_request(backups: Backups, request: RestoreRequest, *, with_removed: 
         take=tuple((name, point) for text, point in request.take for name in expand_selector(text, sources)),
         give_up=tuple(name for text in request.give_up for name in expand_selector(text, sources)),
     )
-    resolved = [resolve_selector(text, sources) for text in request.only]
+    resolved = [resolve_archived(text, sources, backups.config) for text in request.only]
     implied = [prefix for selector in resolved for prefix in selector.implied]
     if implied and not with_removed:
         chosen = backups.select(request.replace(accept_data_loss=True), ()).chosen
@@ -59,9 +59,10 @@ def require_items(backups: Backups, request: RestoreRequest) -> None:
     """Raise ``NoSuchPoint`` if the chosen backup does not have a selected item, and name the newest one that has."""
     for source in sources_with_items(request):
         (choice,) = backups.select(request.replace(accept_data_loss=True), [source]).chosen
-        if error := _find_absence(backups, request, choice):
+        if isinstance(error := read_contents(backups, request, choice), NoSuchPoint):
             others = (other for other in backups_of_source(backups, source) if other.point.id != choice.point.id)
-            if last := next((other.point for other in others if not _find_absence(backups, request, other)), None):
+            having = (other for other in others if not isinstance(read_contents(backups, request, other), NoSuchPoint))
+            if last := next((other.point for other in having), None):
                 error.hint = f"the newest point that has it is of {format_timestamp(last.created)}: --point {last.id}"
             raise error
 
@@ -74,25 +75,14 @@ def backups_of_source(backups: Backups, source: str) -> list[SelectedSource]:
     ]
 
 
-def first_with_items(backups: Backups, request: RestoreRequest, choices: Iterable[SelectedSource]) -> SelectedSource:
-    """Return the first backup that has all selected items, or raise what the first one is missing."""
-    errors = []
-    for choice in choices:
-        if (error := _find_absence(backups, request, choice)) is None:
-            return choice
-        errors.append(error)
-    errors[0].replace_message(f"{errors[0].message}; earlier points were searched too")
-    raise errors[0]
-
-
-def _find_absence(backups: Backups, request: RestoreRequest, choice: SelectedSource) -> NoSuchPoint | None:
+def read_contents(backups: Backups, request: RestoreRequest, choice: SelectedSource) -> Contents | NoSuchPoint:
+    """Return the contents of the selected items in a backup, or the error that names a missing item."""
     copies, restorer = backups.copies([choice]), kind_of(choice.source).restorer
     try:
-        copies.with_fallback(
+        return copies.with_fallback(
             lambda: restorer.require_items(backups.vaults, copies[choice.source.name], request), backups.warnings.append
         )
     except NoSuchPoint as error:
         if error.unreadable:  # this does not show that the item is missing
             raise
         return error
-    return None

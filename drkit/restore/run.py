@@ -9,7 +9,7 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.restore.assess_plan import assess_plan, probe_target
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
-from drkit.restore.live_changes import list_changes, save_overwritten
+from drkit.restore.live_changes import LiveData, list_changes
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
 from drkit.restore.previous_restores import find_resumable, read_previous
@@ -62,7 +62,8 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
             plan = build_plan(backups, plan.request.replace(accept_failures=False))
             _approve(backups, plan, confirm)
         if plan.request.is_undo:  # the live data may have changed since the last attempt saved it
-            save_overwritten(site, plan.request, list_changes(backups, plan, interrupted.completed_steps), reporter)
+            live = LiveData(site, list_changes(backups, plan, interrupted.completed_steps))
+            return attempt.execute(plan, live.protect)
         return attempt.execute(plan)
 
 

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from drkit.common.config.sections import DATABASES
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
 from drkit.common.errors import UsageError
 from drkit.sources.kinds import KINDS, find_kind
 from drkit.vault.points.point import Point
@@ -57,6 +58,23 @@ def resolve_selector(text: str, sources: Collection[str]) -> ResolvedSelector:
         name = f"{kind}/{path}" if path else kind
         return (_resolve_in([kind], path, sources) if path else None) or ResolvedSelector(name=name)
     return _resolve_namespaced(text.removeprefix(_NAMESPACE_PREFIX), sources)
+
+
+def resolve_archived(text: str, sources: Collection[str], config: Config) -> ResolvedSelector:
+    """Resolve a selector that may also name a database which has no dump yet, but is in the archived WAL."""
+    resolved = resolve_selector(text, sources)
+    is_known = any(source_matches(source, resolved.name.removesuffix("/")) for source in sources)
+    if is_known or not config.wal_databases or find_kind(resolved.name).traits.group != DATABASES:
+        return resolved
+    name, possible = text.partition(":")[0], set(sources)
+    for entry in config.databases:
+        names = source_names(entry)
+        if isinstance(entry, CnpgDatabase) and entry.databases is None:
+            may_have = entry.continuous and "/" in name and not source_matches(names[0], name)
+            names = (f"{names[0]}/{name.rpartition('/')[2]}",) if may_have else ()
+        possible.update(names)
+    archived = resolve_selector(text, possible)
+    return archived if archived.name in possible else resolved
 
 
 def _resolve_namespaced(path: str, sources: Collection[str]) -> ResolvedSelector:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Literal
 
 from drkit.common.values import Ref
@@ -43,6 +43,8 @@ class PendingData:
     services: list[Ref] = field(default_factory=list)
     workloads: list[Ref] = field(default_factory=list)
     """The workloads that get a dump."""
+    dumps: list[str] = field(default_factory=list)
+    """The sources of those dumps."""
     clusters: list[Ref] = field(default_factory=list)
     """The CloudNativePG clusters that are recreated."""
     offline_sources: list[str] = field(default_factory=list)
@@ -73,3 +75,8 @@ class PlannedChange:
     description: str
     overwrites: str = ""
     """The selector of the live data that would be lost. Its source is saved first."""
+    _: KW_ONLY
+    needs_pods: bool = False
+    """That data cannot be found once its pods are stopped."""
+    creates: Ref | None = None
+    """The namespace of a new object, and its ``KIND/NAME`` for kubectl."""

@@ -14,6 +14,7 @@ from pydantic import ConfigDict, Field
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Target
 from drkit.common.errors import UsageError
+from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
 
 LATEST = "latest"
@@ -62,7 +63,7 @@ class RestoreRequest(Value):
     take: tuple[tuple[str, str], ...] = ()
     """Pairs of a source and the recovery point to take it from, whatever the other sources come from."""
     paths: tuple[str, ...] = ()
-    """The files and directories to restore from one source, relative to its root."""
+    """The files and directories to restore from one source, relative to its root and escaped as drkit prints them."""
     volumes: str = ""
     """``backup`` or ``existing``, whose data wins where both exist. By default a volume that outlived the cluster is
     reattached, and a file that differs in a running cluster stops the restore."""
@@ -89,6 +90,8 @@ class RestoreRequest(Value):
     """The name under which an undo restores its one source beside the live one."""
     no_save: bool = False
     """An undo does not save what it overwrites."""
+    is_revert: bool = False
+    """An undo returns to what an earlier one has saved, so it also removes the files that were added since."""
 
     @property
     def is_rehearsal(self) -> bool:
@@ -145,5 +148,5 @@ def parse_paths(options: Sequence[str]) -> tuple[str, ...]:
     for option in options:
         if not option or ".." in option.split("/"):
             raise UsageError(f"--path {option}: expected a path inside the volume, such as invoices/2026")
-    paths = {Path(option.lstrip("/")) for option in options}
+    paths = {Path(printable_name(option).lstrip("/")) for option in options}
     return tuple(sorted(str(path) for path in paths if paths.isdisjoint(path.parents)))

@@ -20,6 +20,9 @@ from drkit.vault.vault import Vault
 
 # ruff: noqa: ARG002 - a default answer ignores its arguments
 
+Contents = Mapping[str, set[str]]
+"""The names of the objects or files in each selected namespace or directory."""
+
 
 class DescriptorReader(Protocol):
     """Access to all recovery points."""
@@ -71,8 +74,9 @@ class Restorer:
         """Return whether a value of ``--only`` names one source from which ``--path`` can select files."""
         return False
 
-    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
-        """Raise ``NoSuchPoint`` unless a backup has the objects or files that the request selects in it."""
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        """Return the contents of what the request selects in a backup, or raise ``NoSuchPoint`` if it is missing."""
+        return {}
 
     def node_of(self, source: SourceEntry) -> str:
         """Return the node that a source is the backup of, if any. A server that is backed up is in production."""

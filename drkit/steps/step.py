@@ -10,7 +10,7 @@ import threading
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from graphlib import CycleError, TopologicalSorter
@@ -133,6 +133,10 @@ class Step(Value):
     def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:  # noqa: ARG002 - for subclasses
         """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
+
+    def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Keep applications from writing to what an undo overwrites. It asks before and after it has saved that."""
+        return nullcontext()
 
     @classmethod
     def check(cls, context: RestoreContext) -> None:

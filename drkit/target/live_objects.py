@@ -6,12 +6,20 @@ from functools import cache, partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.common.errors import RestoreFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.steps.step import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi, admin_api
 
 _DELETION_SECONDS = 600.0
+
+
+class AlsoDeleted(PreflightFailed):
+    """A source cannot be restored without an object. An undo adds ``selector`` to what the user has named."""
+
+    def __init__(self, what: str, selector: str, source: str) -> None:
+        super().__init__(f"{what} was deleted too", f"restore it with its data: drkit undo {selector} {source}")
+        self.selector = selector
 
 
 class LiveObjects:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shlex
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +14,14 @@ import pytest
 from drkit.backup.find_items import find_items
 from drkit.backup.read_backup import format_item, list_files
 from drkit.cluster.kube.api import get_if_exists
-from drkit.common.errors import NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common import process
+from drkit.common.errors import Interrupted, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.restore import undo_run
 from drkit.restore.extract_files import extract
 from drkit.restore.run import preview_restore, restore
 from drkit.restore.undo_run import UndoResult
+from drkit.sources.volumes.volume_steps import MergeFiles
 from drkit.steps.request import RestoreRequest
 from tests.support.lab.live_wiki import BOOTSTRAP, CNPG, DEPLOYMENTS, WIKI, LiveWiki, live_wiki
 from tests.support.waiting import until
@@ -40,8 +44,10 @@ def here(*names: str, **options: Any) -> RestoreRequest:
     return RestoreRequest(target="here", only=names, **options)
 
 
-def undo(wiki: LiveWiki, *names: str, **options: Any) -> UndoResult:
-    result = undo_run.undo(wiki.site, here(*names, is_undo=True, **options), lambda _: None, PlainReporter())
+def undo(wiki: LiveWiki, *names: str, reporter: PlainReporter | None = None, **options: Any) -> UndoResult:
+    result = undo_run.undo(
+        wiki.site, here(*names, is_undo=True, **options), lambda _: None, reporter or PlainReporter()
+    )
     assert result.report is None or result.report.partial == ()
     return result
 
@@ -62,7 +68,11 @@ def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
     assert [change.description for change in result.changes] == ["create ConfigMap wiki/settings"]
     assert result.report
     assert (result.revert, result.report.notes, wiki.api.get(SETTINGS)["data"]) == ("", (), {"theme": "light"})
-    assert undo(wiki, "wiki/configmap/settings").report is None
+    assert result.remove == ("kubectl delete -n wiki configmaps/settings",)
+    assert undo(wiki, "wiki/cm/settings").report is None
+    assert f"lost ConfigMap/settings before this backup; to bring that back too: --point {good}" in str(
+        undo(wiki, "manifests/wiki").warnings
+    )
     wiki.back_up("manifests")
 
 
@@ -71,8 +81,10 @@ def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki)
     wiki.page.rename(other)
     wiki.back_up(*CLUSTER_KINDS)
     other.write_text("newer")
-    assert undo(wiki, "wiki/pages:uploads/a.png").revert == ""
+    result = undo(wiki, "wiki/pages:uploads/a.png")
     assert (wiki.page.read_text(), other.read_text(), len(wiki.starts)) == ("good", "newer", starts)
+    revert(wiki, result)
+    assert list(other.parent.iterdir()) == [other]
     wiki.page.write_text("edited")
     revert(wiki, undo(wiki, "wiki/pages:uploads/a.png"))
     assert wiki.page.read_text() == "edited"
@@ -87,11 +99,13 @@ def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     wiki.plane.kubectl(
         "-n", "wiki", "patch", "configmap", "settings", "-p", '{"data": {"theme": "dark", "debug": "1"}}'
     )
+    wiki.api.patch(WEB, {"metadata": {"labels": {"edited": "yes"}}})
     result = undo(wiki, "wiki")
     wiki.wait_for_pods()
     assert (wiki.read(), wiki.api.get(SETTINGS)["data"]) == (["good"] * 3, {"theme": "light"})
     assert [change.description.split()[0] for change in result.changes] == [
         "stop",
+        "revert",
         "revert",
         "replace",
         "overwrite",
@@ -103,7 +117,7 @@ def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     assert (wiki.starts[-1], wiki.api.get(WEB)["spec"]) == (("oops", "oops"), spec)
     assert "drkit" not in str(wiki.api.get(WEB))
     wiki.write("good")
-    undo(wiki, "wiki/configmaps")
+    undo(wiki, "wiki/configmaps", "wiki/deployment.apps/web")
 
 
 def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) -> None:
@@ -112,6 +126,7 @@ def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) ->
         (directory,) = extract(wiki.site, here(item.name), tmp_path, PlainReporter()).files
         (file,) = filter(Path.is_file, directory.rglob("*"))
         assert content in file.read_text()
+    assert find_items(wiki.site, "database/articles", PlainReporter()).items[0].name == "database/wiki/db/articles"
     assert "theme" in format_item(wiki.site, "latest", "wiki/configmap/settings", PlainReporter()).text
     assert len(list_files(wiki.site, "latest", "wiki/pages:uploads/a.png", ".", PlainReporter()).files) == 1
 
@@ -133,8 +148,65 @@ def test_nothing_is_overwritten_unless_it_was_saved(wiki: LiveWiki) -> None:
     with pytest.raises(PreflightFailed, match="cannot save the current state"):
         undo(wiki, "wiki")
     assert (wiki.page.read_text(), wiki.query()) == ("oops", "oops")
+    wiki.wait_for_pods()
     undo(wiki, "wiki", no_save=True)
     assert wiki.read() == ["good"] * 3
+
+
+@pytest.mark.parametrize(("name", "index"), [("wiki/pages", 0), ("wiki/notes", 2)])
+def test_last_write_of_the_application_is_saved(wiki: LiveWiki, name: str, index: int) -> None:
+    wiki.wait_for_pods()
+    result = undo(wiki, name, reporter=_OnNote("waiting for pods to stop: wiki/web", lambda: wiki.write("last")))
+    assert wiki.read()[index] == "good"
+    revert(wiki, result)
+    wiki.wait_for_pods()
+    assert wiki.read()[index] == "last"
+    wiki.write("good")
+
+
+def test_interrupted_undo_starts_the_application(wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process, "_children", type(process._children)())  # the servers must outlive the signal
+    monkeypatch.setattr(MergeFiles, "run", lambda *_: process.note_interrupt())
+    with pytest.raises(Interrupted) as raised:
+        undo(wiki, "wiki/pages")
+    assert "to revert: drkit undo volumes/wiki/pages --point" in raised.value.hint
+    assert "drkit" not in str(wiki.api.get(WEB))
+    wiki.wait_for_pods()
+
+
+def test_emptied_directory_and_odd_names(wiki: LiveWiki) -> None:
+    odd = wiki.page.parent / "odd/deep" / os.fsdecode(b"-a\n\xff'.txt")
+    odd.parent.mkdir(parents=True)
+    odd.write_text("odd")
+    wiki.back_up(*CLUSTER_KINDS)
+    shutil.rmtree(odd.parent)
+    wiki.back_up(*CLUSTER_KINDS)
+    result = undo(wiki, "wiki/pages:uploads/odd/")
+    assert odd.read_text() == "odd"
+    revert(wiki, result)
+    assert not odd.parent.exists()
+    (found,) = find_items(wiki.site, "deep/-a", PlainReporter()).items
+    result = undo(wiki, found.name)
+    assert odd.read_text() == "odd"
+    revert(wiki, result)
+    assert (odd.exists(), wiki.page.exists()) == (False, True)
+
+
+@pytest.mark.hours
+def test_claim_that_is_being_deleted_is_saved_and_recreated(wiki: LiveWiki) -> None:
+    wiki.wait_for_pods()
+    # Only a scheduled pod protects a claim, and this cluster has no scheduler.
+    claim = f"{WIKI}/persistentvolumeclaims/pages"
+    wiki.api.patch(claim, {"metadata": {"finalizers": ["example.org/in-use"]}})
+    wiki.api.delete(claim)
+    wiki.page.write_text("newer")
+    release = _OnNote("waiting for pods to stop", lambda: wiki.api.patch(claim, {"metadata": {"finalizers": None}}))
+    result = undo(wiki, "wiki/pages", reporter=release)
+    wiki.wait_for_pods()
+    assert wiki.starts[-1][0] == "good"
+    revert(wiki, result)
+    assert wiki.page.read_text() == "newer"
+    wiki.write("good")
 
 
 def test_database_is_copied_under_another_name(wiki: LiveWiki) -> None:
@@ -157,13 +229,19 @@ def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsy
         assert restore(wiki.site, here("wiki"), lambda _: None, PlainReporter()).partial == ()
     elif case == "terminating":
         wiki.api.patch(SETTINGS, {"metadata": {"finalizers": ["example.org/slow"]}})
-        undo_run.undo(wiki.site, here("wiki", is_undo=True, point=point[-6:]), lambda _: None, _Unblocking(wiki))
+        unblock = _OnNote("is being deleted", lambda: wiki.api.patch(SETTINGS, {"metadata": {"finalizers": None}}))
+        assert undo(wiki, "wiki", point=point[-6:], reporter=unblock).remove == ("kubectl delete namespaces/wiki",)
         assert "namespace wiki is being deleted" in capsys.readouterr().err
     else:
         wiki.back_up("manifests")
         until(lambda: get_if_exists(wiki.api, WIKI) is None)
         wiki.back_up(*CLUSTER_KINDS)
+        wiki.plane.kubectl("create", "namespace", "wiki")
+        wiki.back_up(*CLUSTER_KINDS)
+        wiki.plane.kubectl("-n", "default", "create", "deployment", "flux", "--image=kustomize-controller")
         result = undo(wiki, "wiki")
+        assert result.changes[0].description.startswith("stop Deployment default/flux")
+        assert wiki.api.get("/apis/apps/v1/namespaces/default/deployments/flux")["spec"]["replicas"] == 1
         assert result.report
         assert (result.revert, result.report.differing_objects) == ("", 0), result.report.warnings
     wiki.wait_for_pods()
@@ -173,14 +251,14 @@ def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsy
     assert "drkit" not in str([wiki.api.get(WEB), wiki.api.get(f"{CNPG}/clusters/db")])
 
 
-class _Unblocking(PlainReporter):
-    """Lets the namespace go once drkit says that it waits."""
+class _OnNote(PlainReporter):
+    """Acts when drkit prints a text."""
 
-    def __init__(self, wiki: LiveWiki) -> None:
+    def __init__(self, text: str, action: Callable[[], object]) -> None:
         super().__init__()
-        self._wiki = wiki
+        self._text, self._action = text, action
 
     def note(self, message: str) -> None:
         super().note(message)
-        if "is being deleted" in message:
-            self._wiki.api.patch(SETTINGS, {"metadata": {"finalizers": None}})
+        if self._text in message:
+            self._action()

@@ -65,6 +65,9 @@ def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
 
 def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, workload: Ref) -> None:
     draft.pending.workloads.append(workload)
+    draft.pending.dumps.append(source.name)
+    if draft.request.is_undo:
+        draft.pending.offline_sources.append(source.name)
     draft.pending.claims += [Ref(workload.namespace, name) for name in CommandDetails.of(source).claims]
     draft.pending.services += [Ref(workload.namespace, name) for name in CommandDetails.of(source).services]
     if draft.request.volumes == FROM_BACKUP or not draft.mode.is_rebuild:

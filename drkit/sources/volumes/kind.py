@@ -13,7 +13,7 @@ from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
-from drkit.common.text_format import format_size
+from drkit.common.text_format import format_size, printable_name
 from drkit.common.values import Ref
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
@@ -87,7 +87,6 @@ class Volumes(SourceKind[VolumeDetails]):
         return differences
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
-        from drkit.sources.volumes.volume_archive import printable_name
         from drkit.sources.volumes.volume_files import is_within, list_volume_files
 
         return [
@@ -98,11 +97,10 @@ class Volumes(SourceKind[VolumeDetails]):
                 path=printable_name(name),
             )
             for name, file in list_volume_files(vault, entry, paths).items()
-            if name != "." and is_within(name, paths)
+            if name != "." and is_within(printable_name(name), paths)
         ]
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
-        from drkit.sources.volumes.volume_archive import printable_name
         from drkit.sources.volumes.volume_files import list_volume_files
 
         return {

@@ -21,7 +21,7 @@ from drkit.cluster.nodes.node import Node
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import PipeReader
 from drkit.common.tar import TarInput
-from drkit.common.text_format import first_lines
+from drkit.common.text_format import first_lines, printable_name
 from drkit.sources.volumes.details import VolumeDetails
 
 _CHUNK_BYTES = 256 * 1024
@@ -422,9 +422,3 @@ def diff_listings(before: VolumeListing, after: VolumeListing) -> list[str]:
             )
             changes.append(f"{printable_name(name)} {change}")
     return first_lines(changes, _MAX_DIFFERENCES)
-
-
-def printable_name(name: str) -> str:
-    """Escape a file name for JSON and terminals."""
-    text = name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

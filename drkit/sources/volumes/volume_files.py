@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from drkit.common.errors import NoSuchPoint
+from drkit.common.text_format import printable_name
 from drkit.sources.volumes import volume_archive
 from drkit.sources.volumes.volume_archive import VolumeFile
 from drkit.vault.points.archive_reader import open_checked
@@ -25,7 +26,16 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
     """
     with open_checked(vault, source) as reader:
         files = volume_archive.index_archive(reader)
-    return select_volume_files(files, source, paths)
+    return select_volume_files(files, source, unescape_paths(paths, files))
+
+
+def unescape_paths(paths: Sequence[str], names: Collection[str]) -> list[str]:
+    """Return the real names of paths that are written as drkit prints them. Unknown ones stay as they are."""
+    real = []
+    for path in paths:
+        matches = [name for name in names if printable_name(name) == path] if "\\" in path else []
+        real += matches or [path]
+    return real
 
 
 def select_volume_files(

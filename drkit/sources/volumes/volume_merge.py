@@ -10,11 +10,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.common.text_format import join_truncated
+from drkit.common.text_format import join_truncated, printable_name
 from drkit.sources.volumes import volume_archive
-from drkit.sources.volumes.volume_archive import VolumeFile, printable_name
+from drkit.sources.volumes.volume_archive import VolumeFile
 from drkit.sources.volumes.volume_claims import VolumeDirectory
-from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files, select_volume_files
+from drkit.sources.volumes.volume_files import (
+    ArchiveSubset,
+    is_within,
+    list_volume_files,
+    select_volume_files,
+    unescape_paths,
+)
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
@@ -28,12 +34,19 @@ _LOG_SUFFIXES = ("-wal", "-shm", "-journal")
 
 
 def merge_files(
-    directory: VolumeDirectory, vault: Vault, source: SourceEntry, paths: Sequence[str], *, prefer: str
+    directory: VolumeDirectory,
+    vault: Vault,
+    source: SourceEntry,
+    paths: Sequence[str],
+    *,
+    prefer: str,
+    exact: bool = False,
 ) -> tuple[int, list[str]]:
-    """Restore and verify the files under the paths. Idempotent, and deletes only stale logs of SQLite.
+    """Restore and verify the files under the paths. Idempotent.
 
     Args:
         prefer: the value of ``--volumes``, which decides whether differing files are overwritten.
+        exact: delete what the backup does not have. Otherwise only stale logs of SQLite are deleted.
 
     Returns:
         The number of restored files, and the names of the remaining entries that differ from the backup.
@@ -43,13 +56,20 @@ def merge_files(
         VerificationFailed: the archive is damaged, or a restored file differs from it.
     """
     backup = list_volume_files(vault, source, (".",))
-    expected = select_volume_files(backup, source, paths)
+    paths = unescape_paths(paths, backup)
+    if exact and any("\\" in path and path not in backup for path in paths):
+        paths = unescape_paths(paths, _list(directory, volume_archive.subset_command(directory.path, ["."], ())))
+    expected = select_volume_files(backup, source, [path for path in paths if path in backup or not exact])
     current = _list(directory, volume_archive.subset_command(directory.path, paths, _possible_companions(paths)))
     logs = _find_logs(backup, current)
     expected |= {log: backup[log] for log, database in logs.items() if database in expected and log in backup}
     writes, stale = select_changes(expected, current, logs, prefer=prefer)
+    if exact:
+        added = {name for name in current.keys() - backup.keys() if is_within(logs.get(name, name), paths)}
+        stale += sorted(name for name in added.difference(stale) if volume_archive.parents(name)[0] not in added)
+        current = {name: file for name, file in current.items() if name not in added}
     if writes or stale:
-        subset = ArchiveSubset(vault, source, {".": expected["."], **writes})
+        subset = ArchiveSubset(vault, source, {".": backup["."], **writes})
         try:
             directory.node.pipe(volume_archive.stage_command(directory.path), subset.blocks(), size=subset.size)
             _verify_staged(directory, source, writes)

@@ -12,15 +12,16 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import UsageError
+from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.backed_up_objects import selected_namespaces
 from drkit.sources.volumes.old_volumes import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
-from drkit.sources.volumes.volume_files import ArchiveSubset, list_volume_files
+from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files
 from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes, VerifyVolume
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
-from drkit.steps.restorer import Restorer
+from drkit.steps.restorer import Contents, Restorer
 from drkit.target.infrastructure import HETZNER
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
@@ -55,8 +56,11 @@ class VolumeRestorer(Restorer):
     def has_paths(self, selector: str) -> bool:
         return re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", selector) is not None
 
-    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
-        list_volume_files(vaults[source.vault], source, request.paths)
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        files = list_volume_files(vaults[source.vault], source, request.paths)
+        names = [printable_name(name) for name, file in files.items() if not file.is_directory]
+        directories = set(request.paths).difference(names)
+        return {path: {name for name in names if is_within(name, [path])} for path in directories}
 
     def extract(self, extraction: ExtractCall) -> None:
         """Unpack only files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""

@@ -14,7 +14,7 @@ from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output
-from drkit.common.text_format import join_truncated
+from drkit.common.text_format import join_truncated, printable_name
 from drkit.common.values import Ref
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
@@ -117,7 +117,7 @@ class _VolumeStream:
         if paths := [
             path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path
         ]:
-            listed = join_truncated([volume_archive.printable_name(path) for path in paths], _MAX_SHOWN)
+            listed = join_truncated([printable_name(path) for path in paths], _MAX_SHOWN)
             yield f"{self.name}: {problem}: {listed}"
 
     def details(self) -> dict[str, Any]:

@@ -33,7 +33,7 @@ from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, S
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import Infrastructure
-from drkit.target.live_objects import LiveObjects
+from drkit.target.live_objects import AlsoDeleted, LiveObjects
 from drkit.target.machines import TargetMachines
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 
@@ -162,22 +162,38 @@ class MergeFiles(_ClaimStep):
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         (namespace, name), files = self.claim, ", ".join(self.paths) or "all files"
-        claim = context.shared(LiveObjects).get(namespace, claim_path(self.claim))
-        is_deleted = claim is None or fields.at(claim, "metadata", "deletionTimestamp")
+        live = context.shared(LiveObjects)
+        claim = live.get(namespace, claim_path(self.claim))
+        is_deleted = claim is None or bool(fields.at(claim, "metadata", "deletionTimestamp"))
+        selector = f"manifests/{namespace}/PersistentVolumeClaim/{name}"
         if is_deleted and namespace not in context.plan.namespaces:
-            command = f"drkit undo manifests/{namespace}/PersistentVolumeClaim/{name} {self.source}"
-            raise PreflightFailed(f"the claim {self.claim} was deleted too", f"restore it with its files: {command}")
-        if fields.text(claim, "spec", "volumeName"):
-            yield PlannedChange(f"overwrite {files} in volume {self.claim}; added files stay", overwrites=self.source)
-        else:
+            raise AlsoDeleted(f"the claim {self.claim}", selector, self.source)
+        if not fields.text(claim, "spec", "volumeName"):
             yield PlannedChange(f"restore {files} into volume {self.claim}")
+            return
+        added = "are deleted" if context.request.is_revert else "stay"
+        yield PlannedChange(
+            f"overwrite {files} in volume {self.claim}; added files {added}",
+            overwrites=self.source,
+            needs_pods=is_deleted or self._is_found_by_pods(live.api),  # a deleted claim goes with its last pod
+        )
+
+    def _is_found_by_pods(self, api: KubeApi) -> bool:
+        """Return whether the volume is a hostPath that may be on any of several nodes."""
+        try:
+            _, location = ClaimAccess(api, self.claim, lambda _: None).read()
+        except SourceFailed as error:
+            raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
+        return location is not None and not location.node and len(inventory.list_nodes(api)) > 1
 
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
         # A rehearsal's namespace is its own, and an undo has saved the volume.
         prefer = FROM_BACKUP if request.is_rehearsal or request.is_undo else request.volumes
         with self.open_claim(call) as directory:
-            count, others = merge_files(directory, call.vault, call.source, self.paths or (".",), prefer=prefer)
+            count, others = merge_files(
+                directory, call.vault, call.source, self.paths or (".",), prefer=prefer, exact=request.is_revert
+            )
         call.note(f"{self.source}: files restored: {count}")
         if others:
             call.warn(f"{self.source}: kept what was added or changed since the backup: {format_names(others)}")

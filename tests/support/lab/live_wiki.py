@@ -19,6 +19,7 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.client import HttpApi
+from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import KubeRefused
 from drkit.sources.kinds import discover_sources
@@ -93,7 +94,8 @@ class LiveWiki:
                 _object("v1", "ConfigMap", "settings", data={"theme": "light"}),
                 _object("postgresql.cnpg.io/v1", "Cluster", "db", spec={"instances": 1, "bootstrap": BOOTSTRAP}),
                 _object("postgresql.cnpg.io/v1", "Pooler", "pool", spec={"instances": 1, "cluster": {"name": "db"}}),
-                *_workload("web", "pages", Path("/pages"), env=[{"name": "HOST", "value": "pool"}]),
+                *_workload("web", "pages", Path("/pages"), env=[{"name": "HOSTS", "value": "pool notes"}]),
+                _object("v1", "Service", "notes", spec={"selector": {"app": "notes"}, "ports": [{"port": 1}]}),
                 *_workload("notes", "notes", self.sqlite.parent),
             ]
         )
@@ -127,7 +129,7 @@ class LiveWiki:
 
     def reconcile(self, stop: threading.Event) -> None:
         while not stop.wait(0.2):
-            with suppress(KubeRefused):
+            with suppress(KubeRefused), process.cleaning_up():
                 pods = self.plane.objects(f"{WIKI}/pods")
                 for claim in self.plane.objects(f"{WIKI}/persistentvolumeclaims"):
                     self._provision(claim)

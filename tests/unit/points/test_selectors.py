@@ -2,8 +2,9 @@
 
 import pytest
 
+from drkit.common.config.model import Config
 from drkit.common.errors import UsageError
-from drkit.sources.selectors import expand_selector, resolve_selector
+from drkit.sources.selectors import expand_selector, resolve_archived, resolve_selector
 from drkit.vault.points.selection import is_selected
 from tests.support.builders import source
 
@@ -66,3 +67,14 @@ def test_ambiguous_name_is_refused_with_names_that_work(text: str) -> None:
 def test_empty_file_name_does_not_select_the_volume() -> None:
     with pytest.raises(UsageError, match="after the colon"):
         resolve_selector("wiki/pages:", SOURCES)
+
+
+def test_database_without_a_dump_is_found_by_its_short_name() -> None:
+    vaults = {"databases": {"url": "/unused", "passphrase": {"env": "UNUSED"}}}
+    databases = [{"cnpg": "postgres/main-db", "continuous": True}]
+    config = Config.model_validate(
+        {"cluster": {"name": "shop", "kubeconfig": "/unused"}, "vaults": vaults, "databases": databases}
+    )
+    assert resolve_archived("database/new:public.t", SOURCES, config).name == "database/postgres/main-db/new"
+    for text in ("database/shop", "database/other/db/new", "database/postgres", "database", "new"):
+        assert resolve_archived(text, SOURCES, config) == resolve_selector(text, SOURCES)

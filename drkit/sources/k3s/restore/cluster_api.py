@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from http import HTTPStatus
@@ -119,19 +119,34 @@ class RefusedWorkload:
     command: str
 
 
-def find_data_users(api: KubeApi, locations: Mapping[str, DataLocation]) -> list[ObjectIdentity]:
-    """Return the workloads that ``withhold_workloads`` would suspend for all these sources."""
-    return sorted(workloads_without_data(_list_for_cleanup(api), locations, locations.keys()))
+def find_data_users(
+    api: KubeApi, locations: Mapping[str, DataLocation], *, incomplete: bool
+) -> dict[ObjectIdentity, set[str]]:
+    """Return the workloads that use these sources, each with the ones that it uses."""
+    if not locations:
+        return {}
+    return workloads_without_data(_list_for_cleanup(api), locations, locations.keys(), incomplete=incomplete)
+
+
+def find_withheld(api: KubeApi) -> set[ObjectIdentity]:
+    """Return the workloads that wait for a source."""
+    workloads = (workload for kind in stale_objects.WORKLOADS for workload in _list_objects(api, kind))
+    return {object_identity(workload) for workload in workloads if awaited_sources(workload)}
 
 
 def withhold_workloads(
     api: KubeApi, locations: Mapping[str, DataLocation], given_up: Collection[str]
 ) -> dict[ObjectIdentity, str]:
     """Suspend ``workloads_without_data``, also those that were started for a load. Return the reason for each."""
-    objects = _list_for_cleanup(api)
-    awaited = workloads_without_data(objects, locations, given_up)
-    for kind in stale_objects.WORKLOADS:
-        for workload in objects[kind]:
+    awaited = workloads_without_data(_list_for_cleanup(api), locations, given_up)
+    suspend_until_restored(api, awaited)
+    return {workload: f"it waits for {', '.join(sorted(sources))}" for workload, sources in awaited.items()}
+
+
+def suspend_until_restored(api: KubeApi, awaited: Mapping[ObjectIdentity, set[str]]) -> None:
+    """Suspend each workload until ``release_workloads`` has been called for all its sources."""
+    for kind in stale_objects.WORKLOADS if awaited else ():
+        for workload in _list_objects(api, kind):
             if sources := awaited.get(object_identity(workload)):
                 patch = withhold_patch(workload, sources | awaited_sources(workload))
                 try:
@@ -139,28 +154,19 @@ def withhold_workloads(
                 except KubeRefused as error:
                     if error.status not in {*api_errors.DENIALS, HTTPStatus.NOT_FOUND}:
                         raise
-    return {workload: f"it waits for {', '.join(sorted(sources))}" for workload, sources in awaited.items()}
 
 
 def release_workloads(
-    api: KubeApi, restored: set[str], namespaces: Collection[str] = ()
+    api: KubeApi, restored: set[str], is_included: Callable[[ObjectIdentity], bool] = lambda _: True
 ) -> tuple[list[str], list[RefusedWorkload]]:
-    """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones.
-
-    Args:
-        namespaces: the only ones to look at; empty for all.
-    """
+    """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones."""
     resumed, refused = [], []
     for kind in stale_objects.WORKLOADS:
         for workload in _list_objects(api, kind):
             awaited, is_owned = awaited_sources(workload), is_deployment_replica_set(workload)
             patch = withhold_patch(workload, awaited - restored) if awaited - restored else resume_patch(workload)
             patch = unannotate_patch(workload) if is_owned else patch
-            if (
-                not patch
-                or awaited.isdisjoint(restored)
-                or (namespaces and fields.namespace(workload) not in namespaces)
-            ):
+            if not patch or awaited.isdisjoint(restored) or not is_included(object_identity(workload)):
                 continue
             try:
                 patch_keeping_managers(api, kind.object_path(*fields.namespaced_name(workload)), workload, patch)

@@ -30,7 +30,7 @@ from drkit.sources.objects.restore.object_selection import (
     select_objects,
     spool_objects,
 )
-from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity
+from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, resume
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RestoreContext
@@ -105,7 +105,7 @@ class BackedUpObjects:
             # A provisioned volume may have been deleted since, or be in use elsewhere, so the user has to name it.
             named = {selector.name for selector in self._selectors}
             objects = (
-                (kind, obj)
+                (kind, resume(obj))  # it may have been backed up while an undo had stopped it
                 for kind, obj in select_objects(objects, self._selectors)
                 if kind.namespaced or not restorable.provisioner(obj) or fields.name(obj) in named
             )

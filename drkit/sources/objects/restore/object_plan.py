@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import fields, restorable
 from drkit.common.errors import NoSuchPoint, VerificationFailed
 from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects import partial_manifests, read_export
@@ -23,7 +23,7 @@ from drkit.sources.objects.restore.object_steps import (
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restorer import DescriptorReader, Restorer
+from drkit.steps.restorer import Contents, DescriptorReader, Restorer
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import SelectedSource
@@ -58,12 +58,20 @@ class ObjectRestorer(Restorer):
     def source_selector(self, selector: str) -> str:
         return selector.partition("/")[0]
 
-    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> None:
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
         selectors = [parse_selector(text) for text in object_selectors(request)]
+        contents = {selector: set[str]() for selector in selectors if not selector.name}
         for kind, obj in select_objects(read_objects(vaults, source, lambda _: None), selectors):
             is_selected_namespace = kind.kind == "Namespace" and fields.name(obj) in selected_namespaces(request)
             if is_selected_namespace and fields.at(obj, "metadata", "deletionTimestamp"):
                 raise NoSuchPoint(f"namespace {fields.name(obj)} was being deleted during the backup")
+            name = f"{kind.kind}/{fields.name(obj)}"
+            if is_selected_namespace or name == "ServiceAccount/default" or restorable.skip_reason(obj, kind):
+                continue
+            for selector, names in contents.items():
+                if selector.matches(kind, obj):
+                    names.add(name)
+        return {str(selector): names for selector, names in contents.items()}
 
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
         earlier = []

@@ -88,6 +88,8 @@ class _ApplyStep(Step):
         )
         for message in backup.warnings:
             call.warn(message)
+        for skipped in summary.skipped if call.context.request.is_undo else ():
+            call.warn(f"{skipped.name} was not changed: it is {skipped.reason}")
         report_applied(call, backup.load(), summary)
         return AppliedObjects(applied=summary.applied, excluded=summary.excluded, refused=by_selector(refused)), refused
 

@@ -79,7 +79,9 @@ def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
         live = cluster.get(entry.name if entry.kind.kind == "Namespace" else entry.namespace, entry.path)
         if live is None or fields.at(live, "metadata", "deletionTimestamp"):
             remark = ", WITHOUT its data" if _stays_empty(desired, context.plan.pending) else ""
-            yield PlannedChange(f"create {entry}{remark}")
+            yield PlannedChange(
+                f"create {entry}{remark}", creates=Ref(entry.namespace, entry.selector.split("/", 2)[2])
+            )
         elif paths := _changed_fields(entry, desired, live):
             description = f"revert {entry}: {join_truncated(paths, _MAX_LISTED_FIELDS)}"
             yield PlannedChange(description, overwrites=entry.selector)

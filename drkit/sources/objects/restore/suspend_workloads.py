@@ -91,6 +91,12 @@ def suspend(obj: Object) -> Object:
     return obj if patch is None else _patched_copy(obj, patch)
 
 
+def resume(obj: Object) -> Object:
+    """Return the object as it was before drkit suspended it."""
+    patch = resume_patch(obj) if can_suspend(obj) else None
+    return obj if patch is None else _patched_copy(obj, patch)
+
+
 def _saved_state(obj: Object) -> dict[str, Any] | None:
     """Return the state saved in the annotation, or None if it is missing or invalid."""
     try:

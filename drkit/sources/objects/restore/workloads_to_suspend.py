@@ -65,12 +65,17 @@ def workloads_to_suspend(
 
 
 def workloads_without_data(
-    objects: Mapping[Resource, Sequence[Object]], locations: Mapping[str, DataLocation], given_up: Collection[str]
+    objects: Mapping[Resource, Sequence[Object]],
+    locations: Mapping[str, DataLocation],
+    given_up: Collection[str],
+    *,
+    incomplete: bool = False,
 ) -> dict[ObjectIdentity, set[str]]:
     """Return the workloads that stay suspended at the end of a restore, each with the sources that it awaits.
 
     Args:
         locations: those of all planned sources, by name.
+        incomplete: further workloads will be created, which Argo CD or Flux must not start either.
     """
     by_kind = {resource.kind: items for resource, items in objects.items()}
     candidates = (obj for items in objects.values() for obj in items if can_suspend(obj))
@@ -83,7 +88,7 @@ def workloads_without_data(
     for source in locations.keys() & given_up:
         for user in _find_users(workloads, by_kind, locations[source], restored):
             awaited.setdefault(user, set()).add(source)
-    in_use = set[str]().union(*awaited.values())
+    in_use = set(given_up) if incomplete else set[str]().union(*awaited.values())
     for obj in workloads if in_use else ():
         if any(matches_name(container.get("image"), GITOPS_CONTROLLERS) for container in list_containers(obj)):
             awaited[object_identity(obj)] = in_use
