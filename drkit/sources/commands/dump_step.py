@@ -114,6 +114,11 @@ class LoadDump(Step):
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
             api.delete(path, uid=pod.pod["metadata"]["uid"])
+            if plan.request.is_undo:  # a backup may follow at once, and needs the pod
+                try:
+                    self._start_workload(api, entry, call)
+                except SourceFailed as error:
+                    call.warn(f"{source.name} is restored, but: {error.message}")
         return result
 
     def _is_suspended(self, api: KubeClient) -> bool:
