@@ -247,6 +247,7 @@ def test_deleted_namespace_starts_with_its_data(wiki: LiveWiki, case: str, capsy
     wiki.wait_for_pods()
     assert (wiki.starts, wiki.read()) == ([("good", "good")], ["good"] * 3)
     assert wiki.api.get(f"{CNPG}/clusters/db")["spec"]["bootstrap"] == BOOTSTRAP
+    assert wiki.api.get(f"{WIKI}/secrets/db-ca")["metadata"]["ownerReferences"][0]["name"] == "db"
     assert wiki.api.get(f"{CNPG}/poolers/pool")["spec"]["instances"] == 1
     assert "drkit" not in str([wiki.api.get(WEB), wiki.api.get(f"{CNPG}/clusters/db")])
 

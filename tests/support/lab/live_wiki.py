@@ -100,6 +100,8 @@ class LiveWiki:
             ]
         )
         self.wait_for_pods()
+        owners = self.api.get(f"{WIKI}/pods/db-1")["metadata"]["ownerReferences"]
+        self.api.create(f"{WIKI}/secrets", {"metadata": {"name": "db-ca", "ownerReferences": owners}})
         self.page.parent.mkdir()
         self.write("good")
 

@@ -137,7 +137,7 @@ class ApplySelectedObjects(_ApplyStep):
         entries = [
             entry for entry in objects.entries if not (entry.unbound and (entry.namespace, entry.name) in filled)
         ]
-        comparison = verify_objects(api, replace(objects, entries=entries, skipped=()), transform)
+        comparison = verify_objects(api, replace(objects, entries=entries, skipped=()), transform).without_owners()
         report_comparison(call, backup.load(), comparison, refused)
         return result.replace(compared=_COMPARED, differing_objects=comparison.differing)
 
@@ -154,7 +154,7 @@ class ApplyDatabaseObjects(Step):
         entries = [entry for entry in objects.entries if follows_databases(objects.load(entry), plan.pending)]
         objects, admit = replace(objects, entries=entries, skipped=()), admission_filter(call.context)
         _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.request.is_undo)
-        comparison = verify_objects(api, objects, admit)
+        comparison = verify_objects(api, objects, admit).without_owners()
         report_comparison(call, objects, comparison, refused)
         return StepResult(differing_objects=comparison.differing)
 

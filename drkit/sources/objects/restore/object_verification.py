@@ -12,7 +12,7 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Final
 
@@ -108,6 +108,16 @@ class ObjectVerification:
     def differing(self) -> int:
         """The number of objects that differ without an explanation, or that were left out and not replaced."""
         return sum(len(kind.different) + len(kind.omitted) for kind in self.kinds)
+
+    def without_owners(self) -> ObjectVerification:
+        """Leave out the differences in owner references, which a later step restores and reports."""
+
+        def other_changes(kind: KindVerification) -> Iterable[ObjectChange]:
+            for change in kind.different:
+                if others := [item for item in change.fields if not item.path.startswith("metadata.ownerReferences")]:
+                    yield replace(change, fields=tuple(others))
+
+        return ObjectVerification(tuple(replace(kind, different=tuple(other_changes(kind))) for kind in self.kinds))
 
 
 def verify_objects(
