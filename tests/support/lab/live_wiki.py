@@ -78,9 +78,11 @@ class LiveWiki:
         settings = {
             "cluster": {"name": "shop", "kubeconfig": str(cluster.running.kubeconfig)},
             "vaults": {name: {"url": name, "passphrase": {"env": "UNUSED"}} for name in self.vaults},
-            "volumes": [{"claim": "wiki/pages"}],
+            "volumes": [{"claim": "wiki/pages", "optional": True}],
             "shrinkage": {"ignore": ["manifests:core/configmaps"]},
-            "command_sources": [{"workload": "wiki/notes", "preset": "sqlite", "path": str(self.sqlite)}],
+            "command_sources": [
+                {"workload": "wiki/notes", "preset": "sqlite", "path": str(self.sqlite), "optional": True}
+            ],
         }
         (file := directory / "drkit.yaml").write_text(json.dumps(settings))
         config = load_config(file)
