@@ -1,7 +1,8 @@
 """Verification of the archived WAL: signatures, continuity, checksums, and two recoveries.
 
-The first recovery goes to a random time. It must end between the signed marks around that time, and have the commits
-that the primary reported at the earlier mark. Its tables must be readable, and agree with their indexes.
+The first recovery goes to a random time of the newest chain. It must end between the signed marks around that time,
+and have the commits that the primary reported at the earlier mark.
+Its tables must be readable, and agree with their indexes.
 
 The second goes to the time of a random dump, because only then are the rows known.
 A dump's fingerprint is an independent record of the rows at one instant. A recovery to that instant has all commits
@@ -85,7 +86,10 @@ def verify_archive(archive: WalArchive, catalog: Catalog, findings: FindingLog, 
 
 
 def _recover(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
-    return [*verify_time(archive, windows, choose_time(windows)), *_verify_random_dump(archive, catalog, windows)]
+    # After a restore or a gap, the next restore depends on the newest chain alone.
+    newest = max(windows, key=lambda window: window.end).record.chain
+    current = [window for window in windows if window.record.chain == newest]
+    return [*verify_time(archive, current, choose_time(current)), *_verify_random_dump(archive, catalog, windows)]
 
 
 def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
