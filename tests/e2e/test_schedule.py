@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 
 NIGHTLY = ', schedule: "0 3 * * *"'
-BACKUP_ONLY = "schedule: {prune: null, verify: null, verify_deep: null}"
+BACKUP_ONLY = "schedule: {notify: null, prune: null, verify: null, verify_deep: null}"
 
 
 def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:

@@ -77,6 +77,7 @@ def test_whole_life(world: World) -> None:
         machine.run_job(job)
     assert "k3s: SAFE" in machine.type("drkit status")
 
+    key = machine.read("/media/OTHER_DRIVE")
     machine = restore_on_blank_machine(world, machine)
     world.assert_nothing_is_lost()
     assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
@@ -86,6 +87,8 @@ def test_whole_life(world: World) -> None:
     world.lose_servers()
     machine.type(documented("runbooks/fresh-identity.md", "drkit restore --to"))
     world.assert_nothing_is_lost()
+    machine.write("escrow-key", key)  # this restore had no key to open its new bundle
+    machine.type("drkit keys check --identity escrow-key")
     assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
 
 
