@@ -42,6 +42,17 @@ spec:
                     - rule: size(self) <= 1
                       reason: FieldValueForbidden
                       message: Only one bootstrap method can be specified at a time
+                primaryLease:
+                  type: object
+                  properties:
+                    leaseDurationSeconds: {type: integer, minimum: 1, default: 15}
+                    renewDeadlineSeconds: {type: integer, minimum: 1, default: 10}
+                    retryPeriodSeconds: {type: integer, minimum: 1, default: 2}
+                    releasedLeaseDurationSeconds: {type: integer, minimum: 1}
+                  # As the operator's webhook does (validatePrimaryLease).
+                  x-kubernetes-validations:
+                    - rule: self.leaseDurationSeconds > self.renewDeadlineSeconds
+                    - rule: 5 * self.renewDeadlineSeconds > 6 * self.retryPeriodSeconds
                 storage:
                   type: object
                   x-kubernetes-preserve-unknown-fields: true

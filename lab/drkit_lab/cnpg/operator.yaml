@@ -69,6 +69,8 @@ spec:
         - name: manager
           image: "@CNPG@"
           imagePullPolicy: Never
+          command: [python3, -m, cnpg_standin.reconcile_loop]
+          args: [--leader-elect]
           env:
             - {name: OPERATOR_IMAGE_NAME, value: "@CNPG@"}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

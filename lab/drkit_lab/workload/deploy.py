@@ -86,6 +86,8 @@ def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, rep
     with ThreadPoolExecutor(max_workers=1) as pool:
         preparation = pool.submit(_prepare, server, lab, real_operator)
         artifacts.copy_to_nodes(engine, [node.name for node in artifacts.worker_nodes(lab)], required, reporter)
+        operator = built[CNPG] if real_operator is None else real_operator.image  # hardening moves it to the server
+        artifacts.copy_to_nodes(engine, [lab.first(ContainerRole.SERVER).name], [operator], reporter)
         preparation.result()
     with reporter.task("deploying the sample workload"):
         server.apply("operator", artifacts.render_operator(built) if real_operator is None else real_operator.manifest)

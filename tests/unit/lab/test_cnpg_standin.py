@@ -10,6 +10,7 @@ from drkit_lab.cnpg.standin import cluster_objects, cluster_spec, instance, pool
 from drkit_lab.cnpg.standin.cluster_spec import ClusterSpec, owner_reference, parse_cluster
 from drkit_lab.cnpg.standin.next_actions import (
     UNRECOVERABLE,
+    LeaseWaits,
     ObservedInstances,
     ReconcileActions,
     build_status,
@@ -192,8 +193,18 @@ def test_primary_lease_follows_patronis_lock() -> None:
     assert (held["metadata"]["name"], held["metadata"]["ownerReferences"]) == ("main-db", [owner_reference(cluster())])
     assert held["spec"] == {
         "holderIdentity": "main-db-2",
-        "leaseDurationSeconds": 20,
+        "leaseDurationSeconds": 15,
         "leaseTransitions": 1,
         "renewTime": "2026-03-01T11:00:00.000000Z",
     }
     assert released["spec"]["holderIdentity"] == ""
+
+
+def test_lease_is_awaited_from_the_moment_the_primary_is_not_ready() -> None:
+    waits, replica = LeaseWaits(), {"main-db-2": pod("replica")}
+    healthy = ObservedInstances({"main-db-1": pod("primary"), **replica}, BOTH, "main-db-1", 2)
+    killed = ObservedInstances(replica, BOTH, "main-db-1", 2)
+    assert waits.remaining(cluster(), healthy, "renewed", 0) is None
+    assert [waits.remaining(cluster(), killed, "renewed", now) for now in (57, 72)] == [15, 0]
+    assert waits.remaining(cluster(primaryLease={"leaseDurationSeconds": 3}), killed, "renewed again", 80) == 3
+    assert waits.remaining(cluster(), ObservedInstances({}, BOTH, "main-db-1", 2), "renewed again", 99) is None

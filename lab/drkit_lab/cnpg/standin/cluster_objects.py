@@ -17,7 +17,6 @@ from .cluster_spec import (
     INSTANCE_LABEL,
     INSTANCE_ROLE_LABEL,
     LEADER_ANNOTATION,
-    LEASE_SECONDS,
     POD_ROLE_LABEL,
     PORT,
     PRIMARY,
@@ -139,7 +138,7 @@ def build_primary_lease(spec: ClusterSpec, lock: Mapping[str, str]) -> Object:
     """
     lease: Object = {
         "holderIdentity": lock.get(LEADER_ANNOTATION, ""),
-        "leaseDurationSeconds": LEASE_SECONDS,
+        "leaseDurationSeconds": spec.lease_seconds,
         "leaseTransitions": int(lock.get("transitions", 0)),
     }
     for key in lock.keys() & {"acquireTime", "renewTime"}:

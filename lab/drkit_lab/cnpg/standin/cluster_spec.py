@@ -47,7 +47,8 @@ LEADER_ANNOTATION = "leader"
 """Names the lease holder on Patroni's ConfigMap ``<cluster>-leader``."""
 
 LEASE_SECONDS = 20
-"""Patroni's minimum. Failover takes this long plus a loop or two; the real operator measured 19 to 29 s."""
+"""Patroni's minimum. Its lock expires by itself after this time, even if Kubernetes has not noticed a lost node."""
+PRIMARY_LEASE_SECONDS = 15
 
 LOOP_SECONDS = 5
 RETRY_SECONDS = 5
@@ -101,6 +102,7 @@ class ClusterSpec:
     resources: Mapping[str, Any] = field(default_factory=dict)
     managed_roles: Mapping[str, bool] = field(default_factory=dict)
     """The roles of ``managed.roles``, and whether each may log in. They are created once, with the cluster."""
+    lease_seconds: int = PRIMARY_LEASE_SECONDS
     clone_from: Mapping[str, Any] | None = None
     """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names."""
 
@@ -180,6 +182,7 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         parameters=dict(postgresql.get("parameters", {})),
         resources=dict(spec.get("resources", {})),
         managed_roles={role["name"]: bool(role.get("login")) for role in roles if role.get("ensure") != "absent"},
+        lease_seconds=spec.get("primaryLease", {}).get("leaseDurationSeconds", PRIMARY_LEASE_SECONDS),
         clone_from=external.get(clone.get("source"), {}) if clone else None,
     )
 

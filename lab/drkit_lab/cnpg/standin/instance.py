@@ -25,6 +25,8 @@ SECRETS = Path("/etc/cnpg-stand-in-secrets")
 SOCKETS = Path("/controller/run")
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CHECK_SECONDS = 3.0
+_SMART_SHUTDOWN_SECONDS = 3
+"""CloudNativePG first waits for its clients. A killed pod has two seconds, so it never releases the Lease."""
 _PSQL_SECONDS = 600.0
 
 POOLER_LOGIN = """
@@ -146,7 +148,8 @@ def run_patroni() -> int:
         data.chmod(0o700)
     patroni = subprocess.Popen(["patroni", str(SETTINGS / "patroni.yml")])
     subprocess.Popen([sys.executable, __file__, "sync"])
-    signal.signal(signal.SIGTERM, lambda *_: os.kill(patroni.pid, signal.SIGTERM))
+    signal.signal(signal.SIGALRM, lambda *_: os.kill(patroni.pid, signal.SIGTERM))
+    signal.signal(signal.SIGTERM, lambda *_: signal.alarm(_SMART_SHUTDOWN_SECONDS))
     while True:
         pid, status = os.wait()
         if pid == patroni.pid:

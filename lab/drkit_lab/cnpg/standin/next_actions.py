@@ -16,6 +16,10 @@ UNRECOVERABLE = "Cluster is unrecoverable and needs manual intervention"
 """CloudNativePG's phase names (api/v1/cluster_types.go)."""
 
 
+_PATRONI_QUERY_SECONDS = 2.0
+"""Patroni waits this long for a primary on a lost node before it takes a free lock. That is part of the wait."""
+
+
 @dataclass(frozen=True)
 class ObservedInstances:
     """A cluster's existing pods and volume claims, by instance name."""
@@ -167,3 +171,24 @@ def _phase(spec: ClusterSpec, state: ObservedInstances, leader: str | None, prev
     if leader is None:
         return FAILING_OVER if previous.get("currentPrimary") else SETTING_UP
     return JOINING if len(state.claims) < spec.instances else WAITING
+
+
+class LeaseWaits:
+    """Times the Lease of each failed primary as CloudNativePG 1.30 does (instance/run/lease/runnable.go).
+
+    The wait starts when the primary's pod is no longer ready, however long it has been dead. A renewal restarts it.
+    """
+
+    def __init__(self) -> None:
+        self._observed: dict[str, tuple[str, float]] = {}
+
+    def remaining(self, spec: ClusterSpec, state: ObservedInstances, renewed: str, now: float) -> float | None:
+        """Return the seconds until the lock is to be removed, or None if no failover is due."""
+        ready = [name for name, pod in state.pods.items() if is_ready(pod)]
+        if not state.leader or not ready or state.leader in ready:
+            self._observed.pop(spec.uid, None)
+            return None
+        if spec.uid not in self._observed or self._observed[spec.uid][0] != renewed:
+            self._observed[spec.uid] = renewed, now
+        lead = _PATRONI_QUERY_SECONDS if state.leader in state.pods else 0.0
+        return self._observed[spec.uid][1] + spec.lease_seconds - lead - now

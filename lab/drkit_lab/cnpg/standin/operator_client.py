@@ -7,6 +7,7 @@ import json
 import os
 import ssl
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -119,13 +120,16 @@ class OperatorClient:
 
 
 class LeaderElection:
-    """Lease-based leader election with the real operator's timing.
+    """Lease-based leader election with the real operator's timing and flags.
 
-    A leader that cannot renew its lease for ``RENEW_SECONDS`` stops before another pod may take over. See
+    A leader that cannot renew its lease within the deadline stops before another pod may take over. See
     https://pkg.go.dev/k8s.io/client-go/tools/leaderelection.
     """
 
-    def __init__(self, kube: OperatorClient, namespace: str, identity: str) -> None:
+    def __init__(self, kube: OperatorClient, namespace: str, identity: str, arguments: Sequence[str] = ()) -> None:
+        flags = dict(argument.partition("=")[::2] for argument in arguments)
+        self._lease_seconds = int(flags.get("--leader-lease-duration", LEASE_SECONDS))
+        self._renew_seconds = float(flags.get("--leader-renew-deadline", RENEW_SECONDS))
         self._kube = kube
         self._leases = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
         self._identity = identity
@@ -141,7 +145,7 @@ class LeaderElection:
         try:
             acquired = self._try_acquire(now)
         except OperatorApiError:
-            return self._renewed_at is not None and now - self._renewed_at < RENEW_SECONDS
+            return self._renewed_at is not None and now - self._renewed_at < self._renew_seconds
         self._renewed_at = now if acquired else None
         return acquired
 
@@ -154,7 +158,7 @@ class LeaderElection:
         # Measure expiry on this pod's clock, because the holder's clock may differ.
         if renewed != self._last_renew_time:
             self._last_renew_time, self._last_change_at = renewed, now
-        if holder and holder != self._identity and now - self._last_change_at < LEASE_SECONDS:
+        if holder and holder != self._identity and now - self._last_change_at < self._lease_seconds:
             return False
         return self._kube.replace(f"{self._leases}/{LEASE_NAME}", self._lease(lease["metadata"]))
 
@@ -165,7 +169,7 @@ class LeaderElection:
             "metadata": {"name": LEASE_NAME, "resourceVersion": metadata.get("resourceVersion")},
             "spec": {
                 "holderIdentity": self._identity,
-                "leaseDurationSeconds": LEASE_SECONDS,
+                "leaseDurationSeconds": self._lease_seconds,
                 "renewTime": datetime.now(tz=UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
             },
         }

@@ -32,7 +32,7 @@ _GROUP = f"/apis/{API_VERSION}"
 _REFRESH_SECONDS = 30.0
 """Interval for reapplying unchanged objects, which reverts outside changes to them."""
 
-_POLL_SECONDS = 1.5
+_POLL_SECONDS, _FAILOVER_POLL_SECONDS = 1.5, 0.25
 
 
 class Reconciler:
@@ -41,6 +41,9 @@ class Reconciler:
     def __init__(self, kube: OperatorClient, image: str) -> None:
         self._kube = kube
         self._image = image
+        self._lease_waits = next_actions.LeaseWaits()
+        self.pause = _POLL_SECONDS
+        """The seconds until the next pass is due."""
         self._applied: dict[str, tuple[str, float]] = {}
         self._last_messages: dict[str, str] = {}
 
@@ -50,6 +53,7 @@ class Reconciler:
         Raises:
             OperatorApiError: the API server is unreachable.
         """
+        self.pause = _POLL_SECONDS
         for kind, reconcile in (("clusters", self._reconcile_cluster), ("poolers", self._reconcile_pooler)):
             for resource in self._kube.list(f"{_GROUP}/{kind}"):
                 name = f"{kind}/{resource['metadata']['namespace']}/{resource['metadata']['name']}"
@@ -80,6 +84,10 @@ class Reconciler:
         state = self._observe(spec, previous_status, lock.get(LEADER_ANNOTATION))
         self._apply_actions(spec, state)
         status = next_actions.build_status(spec, state, previous_status)
+        if self._expire_lock(spec, state, leader):
+            status |= {"targetPrimary": "pending", "phase": next_actions.FAILING_OVER}
+        if status["phase"] == next_actions.FAILING_OVER and status["readyInstances"]:
+            self.pause = _FAILOVER_POLL_SECONDS
         status["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
         if any(previous_status.get(key) != value for key, value in status.items()):
             path = f"{_GROUP}/namespaces/{spec.namespace}/clusters/{spec.name}/status"
@@ -91,6 +99,23 @@ class Reconciler:
         # Last, because the API server refuses this while an earlier cluster's Lease awaits the garbage collector.
         lease = f"/apis/coordination.k8s.io/v1/namespaces/{spec.namespace}/leases/{spec.name}"
         self._apply({lease: cluster_objects.build_primary_lease(spec, lock)})
+
+    def _expire_lock(self, spec: ClusterSpec, state: ObservedInstances, lock: Object) -> bool:
+        """Remove a failed primary's lock once its Lease has expired, and return whether a failover is in progress."""
+        annotations = lock.get("metadata", {}).get("annotations", {})
+        remaining = self._lease_waits.remaining(spec, state, annotations.get("renewTime", ""), time.monotonic())
+        if remaining is None:
+            return False
+        if remaining <= 0:
+            log_line(f"{spec.name}: the Lease of {state.leader} has expired")
+            metadata = {
+                "resourceVersion": lock["metadata"]["resourceVersion"],
+                "annotations": {LEADER_ANNOTATION: None},
+            }
+            self._kube.patch(
+                f"/api/v1/namespaces/{spec.namespace}/configmaps/{spec.name}-leader", {"metadata": metadata}
+            )
+        return True
 
     def _reconcile_pooler(self, resource: Object) -> None:
         spec = resource["spec"]
@@ -201,7 +226,7 @@ def main() -> None:
     """Reconcile in a loop while this pod is the leader."""
     log_line(BANNER)
     kube = OperatorClient()
-    election = LeaderElection(kube, os.environ["POD_NAMESPACE"], os.environ["POD_NAME"])
+    election = LeaderElection(kube, os.environ["POD_NAMESPACE"], os.environ["POD_NAME"], sys.argv[1:])
     reconciler = Reconciler(kube, os.environ["OPERATOR_IMAGE_NAME"])
     was_leader = False
     while True:
@@ -214,7 +239,7 @@ def main() -> None:
                 reconciler.reconcile_all()
             except OperatorApiError as error:
                 log_line(str(error))
-        time.sleep(_POLL_SECONDS)
+        time.sleep(reconciler.pause if is_leader else _POLL_SECONDS)
 
 
 if __name__ == "__main__":

@@ -134,6 +134,7 @@ def start_agent(
     (paths.AGENT / "pod-manifests").mkdir(exist_ok=True)
     configuration = components.kubelet_configuration(settings, write_resolv_conf(settings)[0], driver)
     (paths.AGENT_ETC / "kubelet.json").write_text(json.dumps(configuration, indent=1))
+    paths.KUBELET_DROP_INS.mkdir(mode=0o700, exist_ok=True)
     children.start("kubelet", components.kubelet_args(settings, node.name, node.address))
     kube = NodeApiClient(api, authority, paths.AGENT / "client-k3s-controller")
     pods = networking.PodNetwork(kube, node.name, settings.cluster_cidr)

@@ -199,6 +199,7 @@ def kubelet_args(settings: StandInSettings, name: str, address: str) -> list[str
     return override_args(
         [
             f"--config={paths.AGENT_ETC}/kubelet.json",
+            f"--config-dir={paths.KUBELET_DROP_INS}",
             f"--kubeconfig={paths.AGENT}/kubelet.kubeconfig",
             f"--hostname-override={name}",
             f"--node-ip={address}",
@@ -306,7 +307,7 @@ def kubelet_configuration(settings: StandInSettings, resolv_conf: str, driver: s
         "clusterDNS": [settings.cluster_dns],
         "clusterDomain": settings.cluster_domain,
         "containerRuntimeEndpoint": f"unix://{paths.CONTAINERD_SOCKET}",
-        "enforceNodeAllocatable": [],
+        "enforceNodeAllocatable": ["none"],  # merging drop-ins would turn an empty list into the default
         "evictionHard": {"imagefs.available": "1%", "nodefs.available": "1%", "memory.available": "10Mi"},
         "failSwapOn": False,
         "featureGates": {"KubeletInUserNamespace": True},

@@ -28,6 +28,8 @@ KINE_SOCKET = SERVER / "kine.sock"
 AGENT = DATA / "agent"
 AGENT_IMAGES = AGENT / "images"
 AGENT_ETC = AGENT / "etc"
+KUBELET_DROP_INS = AGENT_ETC / "kubelet.conf.d"
+"""k3s passes this directory to the kubelet since 1.32 (pkg/daemons/agent/agent.go)."""
 KUBELET_STATE = Path("/var/lib/kubelet")
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-k3s-standin.conflist")
