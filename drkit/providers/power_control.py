@@ -100,6 +100,14 @@ class PowerControl(Protocol):
         """Return the health of the named servers. Servers that are not targets are omitted."""
         ...
 
+    def health_checks(self, server_names: Collection[str]) -> tuple[BalancerCheck, ...]:
+        """Return the checks of the load balancers that route to any of the named servers."""
+        ...
+
+    def set_health_check(self, check: BalancerCheck) -> None:
+        """Change the interval, timeout and retries of a check, and nothing else."""
+        ...
+
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
         """Return a script that performs the revert from another machine, or None if that is impossible."""
         ...

@@ -15,7 +15,13 @@ from docker.models.containers import Container
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.common.progress import Reporter
 from drkit.providers import naming
-from drkit.providers.power_control import BalancerAttachment, PowerControlSpec, ProviderRevert, RemoteRevertScript
+from drkit.providers.power_control import (
+    BalancerAttachment,
+    BalancerCheck,
+    PowerControlSpec,
+    ProviderRevert,
+    RemoteRevertScript,
+)
 from drkit.providers.provider import (
     ADOPTED,
     AGENT,
@@ -35,9 +41,10 @@ from drkit.providers.provider import (
     TargetHealth,
 )
 from drkit_lab import containers, running_lab
+from drkit_lab.balancer_checks import to_health_checks
 from drkit_lab.containers import RUNNING, check_inotify
 from drkit_lab.docker_engine import LABEL
-from drkit_lab.routing_config import LabDnsState
+from drkit_lab.routing_config import HaproxyCheck, LabDnsState
 from drkit_lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, LabTopology, docker_name
 
 _TargetUpdate = Callable[[Mapping[str, str]], Mapping[str, str]]
@@ -388,6 +395,20 @@ class LabPower:
     def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         with _open_lab(self._engine, self._lab) as lab:
             return read_target_health(self._balancer(lab), server_names)
+
+    def health_checks(self, server_names: Collection[str]) -> tuple[BalancerCheck, ...]:
+        with _open_lab(self._engine, self._lab) as lab:
+            state = running_lab.read_balancer(self._balancer(lab))
+        checks = to_health_checks(state, lab.first(ContainerRole.BALANCER).member)
+        return checks if state.targets.keys() & server_names else ()
+
+    def set_health_check(self, check: BalancerCheck) -> None:
+        timing = HaproxyCheck(int(check.interval), int(check.timeout), int(check.retries))
+        with _open_lab(self._engine, self._lab) as lab, running_lab.lock_routing(self._lab):
+            container = self._balancer(lab)
+            current = running_lab.read_balancer(container)
+            services = (replace(old, check=timing) if old.listen == check.port else old for old in current.services)
+            running_lab.update_balancer(container, replace(current, services=tuple(services)))
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:  # noqa: ARG002 - the engine is local
         return None

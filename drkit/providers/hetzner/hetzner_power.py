@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from drkit.common.errors import ProviderFailed
 from drkit.common.progress import Reporter
@@ -14,6 +15,7 @@ from drkit.providers.hetzner.cloud_api import HetznerApi, ResourceClient, find_b
 from drkit.providers.power_control import (
     POWER_TIMEOUT_SECONDS,
     BalancerAttachment,
+    BalancerCheck,
     PowerControlSpec,
     ProviderRevert,
     RemoteRevertScript,
@@ -132,6 +134,25 @@ class HetznerPower:
             targets = [target for balancer in client.load_balancers.get_all() for target in balancer.targets or ()]
             return tuple(load_balancer.health_of(targets, named))
 
+    def health_checks(self, server_names: Collection[str]) -> tuple[BalancerCheck, ...]:
+        with parsing_responses():
+            client = self._api.client
+            named = [server for server in client.servers.get_all() if server.name in server_names]
+            return tuple(
+                check for balancer in client.load_balancers.get_all() for check in self._checks(balancer, named)
+            )
+
+    def set_health_check(self, check: BalancerCheck) -> None:
+        timing = {"interval": int(check.interval), "timeout": int(check.timeout), "retries": int(check.retries)}
+        with parsing_responses():
+            balancer = _require(self._api.client.load_balancers, check.balancer)
+            current = self._services(balancer)[check.port]["health_check"]
+            settings = {key: value for key, value in current.items() if value is not None} | timing
+            path = f"/load_balancers/{balancer.id}/actions/update_service"
+            self._api.run_action(
+                partial(self._api.post_raw, path, {"listen_port": check.port, "health_check": settings})
+            )
+
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
         with parsing_responses():
             body = "".join(self._script_steps(revert))
@@ -150,6 +171,23 @@ class HetznerPower:
             )
             yield _ATTACH_SCRIPT.format(
                 url=shlex.quote(url), body=shlex.quote(body), already=load_balancer.TARGET_EXISTS
+            )
+
+    def _services(self, balancer: BoundLoadBalancer) -> dict[int, Any]:
+        raw = self._api.client.request("GET", f"/load_balancers/{balancer.id}")["load_balancer"]
+        return {service["listen_port"]: service for service in raw["services"]}
+
+    def _checks(self, balancer: BoundLoadBalancer, named: list[BoundServer]) -> Iterator[BalancerCheck]:
+        targets = load_balancer.read_targets(self._api, balancer)
+        behind = [server for server in named if any(load_balancer.routes_to(target, server) for target in targets)]
+        for port, service in self._services(balancer).items() if behind else ():
+            yield BalancerCheck(
+                balancer=str(balancer.name),
+                port=port,
+                destination=service["destination_port"],
+                targets=tuple(str(server.name) for server in behind),
+                proxy=service["proxyprotocol"],
+                **{key: service["health_check"][key] for key in ("interval", "timeout", "retries")},
             )
 
     def _server(self, name: str) -> BoundServer:

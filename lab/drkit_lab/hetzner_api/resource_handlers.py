@@ -377,6 +377,12 @@ def start_balancer_action(project: SimulatedProject, balancer: Document, command
             changes = {"targets": [target for target in balancer["targets"] if not _is_same_target(target, body)]}
             if changes["targets"] == balancer["targets"]:
                 raise ErrorResponse(404, "load_balancer_target_not_found", "there is no such target")
+        case "update_service":
+            by_port = {service["listen_port"]: service for service in balancer["services"]}
+            if (port := body["listen_port"]) not in by_port:
+                raise invalid_input("listen_port", "has no service")
+            by_port[port] = _parse_service({**by_port[port], **body})
+            changes = {"services": list(by_port.values())}
         case "attach_to_network":
             network = project.get_resource("networks", int(body["network"]))
             if balancer["private_net"]:

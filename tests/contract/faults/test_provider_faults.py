@@ -405,3 +405,12 @@ def test_server_with_same_name_in_another_project_is_detected(power: HetznerPowe
     assert find_mismatches(server.private_net[0].ip) == ()
     (message,) = find_mismatches("192.0.2.99")
     assert server.private_net[0].ip in message
+
+
+def test_health_check_changes_only_in_its_timing(power: HetznerPower) -> None:
+    assert power.health_checks(["of-another-cluster"]) == ()
+    first, *others = power.health_checks([TARGET_NODE])
+    faster = replace(first, interval=3, timeout=1, retries=2)
+    assert faster != first
+    power.set_health_check(faster)
+    assert power.health_checks([TARGET_NODE]) == (faster, *others)
