@@ -10,4 +10,4 @@ probes:
   - {kind: http, window: 5s}
 faults:
   - {fault: delete-pod, on: {pod: pooler, of_at_least: 2}, duration: 30s, options: {grace: 0}}
-invariants: [no acknowledged write lost]
+invariants: [no acknowledged write lost, one primary]

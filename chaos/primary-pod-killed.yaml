@@ -4,7 +4,8 @@ description: >-
   The operator promotes the replica when PostgreSQL dies on a healthy node.
 suite: [nightly]
 probes:
-  # Shorter than for a dead worker, because no node lease has to expire.
+  # Shorter than for a dead worker, because no node lease has to expire. Since CloudNativePG 1.30, the
+  # primary's own Lease has to, which takes 15 s by default.
   - {kind: sql-write, window: 20s}
   - {kind: sql-read, window: 20s}
   # Pages that use the database need the same window as writes.

@@ -1,4 +1,4 @@
-"""``drkit drill``: list, run, undo, report."""
+"""``drkit drill``: list, run, accept, undo, report."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ def add_to(app: typer.Typer) -> None:
     group.callback()(drill)
     group.command("list", epilog=exit_codes_help())(list_scenarios)
     group.command("run", epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES))(run)
+    group.command("accept", epilog=exit_codes_help())(accept)
     group.command("undo", epilog=exit_codes_help(3, 16))(undo)
     group.command("report", epilog=exit_codes_help(*VERDICT_EXIT_CODES))(report)
     app.add_typer(group, name="drill")
@@ -93,6 +94,9 @@ def run(
     ] = None,
     suite: Annotated[str, typer.Option("--suite", help="Run all scenarios of this suite in sequence.")] = "",
     repeat: Annotated[int, typer.Option("--repeat", min=1, help="Number of runs per scenario.")] = 1,
+    database: Annotated[
+        str, typer.Option("--cluster", metavar="NAMESPACE/NAME", help="The PostgreSQL cluster. Default: each in turn.")
+    ] = "",
     plan: Annotated[
         bool, typer.Option("--plan", help="Only show the plan. Exit with 16 if it would be refused.")
     ] = False,
@@ -111,7 +115,9 @@ def run(
     from drkit.drill.report.suite_report import render_preview
     from drkit.drill.run_suite import DrillRequest, preview_suite, run_suite
 
-    request = DrillRequest(config_file=config_file, names=names or (), suite=suite, repeat=repeat, forced=force or ())
+    request = DrillRequest(
+        config_file=config_file, names=names or (), suite=suite, repeat=repeat, forced=force or (), database=database
+    )
     if plan:
         with reporter() as progress:
             preview = preview_suite(request, progress)
@@ -127,6 +133,41 @@ def run(
     else:
         _print_suite(result)
     raise typer.Exit(result.exit_code)
+
+
+@handle_errors
+def accept(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="NAME", autocompletion=complete_scenarios, help="Scenarios. Default: all that ran."),
+    ] = None,
+    runs: Annotated[int, typer.Option("--runs", min=1, help="How many of the last valid runs count.")] = 5,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Record the measured outages as this cluster's baseline.
+
+    Later drills exit with 20 only if an outage is longer by more than the spread between the runs.
+    """
+    from drkit.common.config.loader import find_config
+    from drkit.drill.baseline import accept_baseline
+    from drkit.vault.site import read_own_config
+
+    config, _ = read_own_config(find_config(config_file))
+    baseline = accept_baseline(config.cluster.name, names or (), runs)
+    if as_json:
+        show_json(baseline)
+        return
+    rows = [
+        [
+            printable(entry.drill),
+            printable(entry.probe),
+            str(len(entry.seconds)),
+            *(f"{seconds:.0f} s" for seconds in (max(entry.seconds), entry.window, entry.goal)),
+        ]
+        for entry in baseline.outages
+    ]
+    print_table(["DRILL", "PROBE", "RUNS", "LONGEST", "ALLOWED", "GOAL"], rows)
 
 
 @handle_errors

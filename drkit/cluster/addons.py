@@ -103,7 +103,7 @@ def install_owned_addons(config: Config, api: HttpApi) -> tuple[PatchResult, ...
 
 
 def _connect_servers(config: Config, api: HttpApi) -> list[Node]:
-    if not any(isinstance(patch, ObjectPatch) and patch.own for patch in config.patches):
+    if not any(isinstance(patch, ObjectPatch) and patch.own for patch in config.all_patches):
         return []
     servers = [machine for machine in inventory.cluster_machines(config.cluster, api) if machine.is_server]
     return [connect_node(server.name, server.address, config.cluster.ssh) for server in servers]
@@ -112,7 +112,7 @@ def _connect_servers(config: Config, api: HttpApi) -> list[Node]:
 def find_owned_addons(config: Config, api: KubeApi) -> tuple[OwnedAddon, ...]:
     """Return the AddOns that patches own. Raises like ``check_addons``."""
     by_name: dict[str, OwnedAddon] = {}
-    for patch in resolve_patches(config.patches, api.discover().resources):
+    for patch in resolve_patches(config.all_patches, api.discover().resources):
         if patch.own:
             name = _addon_name(patch, api)
             addon = by_name.get(name, OwnedAddon(name, ()))

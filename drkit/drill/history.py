@@ -24,7 +24,7 @@ from drkit.drill.record import RecordEntry, read_record
 from drkit.drill.report.suite_report import SuiteResult
 from drkit.drill.report.trend import Trend, build_trend
 from drkit.drill.report.verdict_page import render_verdict_page
-from drkit.drill.verdict import DrillFiles, Verdict
+from drkit.drill.verdict import OUTCOMES, DrillFiles, Verdict
 
 RECORD_SUFFIX, VERDICT_SUFFIX = ".jsonl", ".verdict.json"
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
@@ -89,16 +89,24 @@ def _list_records() -> list[Path]:
 
 
 def newest_verdicts(cluster: str | None = None) -> dict[str, Verdict]:
-    """Return the newest readable verdict of each scenario, of all clusters or only of ``cluster``."""
-    by_scenario: dict[str, Verdict] = {}
+    """Return the newest readable verdict of each scenario, of all clusters or only of ``cluster``.
+
+    Of a scenario that ran on several PostgreSQL clusters in turn, it is the worst of the last round.
+    """
+    rounds: dict[str, dict[str, Verdict]] = {}
+    complete: set[str] = set()
     for path in sorted(drills_dir().glob(f"*{VERDICT_SUFFIX}"), reverse=True):
         run = path.name.removesuffix(VERDICT_SUFFIX)
         scenario = run.partition("-")[2]
-        if _RUN_NAME.fullmatch(run) and scenario not in by_scenario:
-            verdict = verdict_file(path).read()
-            if verdict and verdict.scenario == scenario and cluster in {None, verdict.cluster}:
-                by_scenario[scenario] = verdict
-    return dict(sorted(by_scenario.items()))
+        verdict = verdict_file(path).read() if _RUN_NAME.fullmatch(run) and scenario not in complete else None
+        if not verdict or verdict.scenario != scenario or cluster not in {None, verdict.cluster}:
+            continue
+        if rounds.setdefault(scenario, {}).setdefault(verdict.database, verdict) is not verdict:
+            complete.add(scenario)
+    return {
+        scenario: max(verdicts.values(), key=lambda verdict: OUTCOMES.index(verdict.outcome))
+        for scenario, verdicts in sorted(rounds.items())
+    }
 
 
 def verdict_file(path: Path) -> StateFile[Verdict | None]:

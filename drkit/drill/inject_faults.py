@@ -18,6 +18,7 @@ from drkit.drill.faults.fill_disk import FillDisk
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
 from drkit.drill.faults.provider_faults import Detach, PowerOff
+from drkit.drill.faults.stall_node import Stall
 from drkit.drill.record import (
     ACKNOWLEDGED,
     ARMED,
@@ -52,6 +53,7 @@ FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "block-client": BlockClient,
     "fill-disk": FillDisk,
     "kill-process": KillProcess,
+    "stall": Stall,
     "restart-service": RestartService,
     "upgrade-k3s": UpgradeK3s,
     "delete-pod": DeletePod,

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from drkit.cluster.declared_patches import check_patches
 from drkit.cluster.lease import HeldLease
 from drkit.common.clock import SystemClock
-from drkit.common.findings import Finding
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.findings import Finding, Severity
 from drkit.common.values import Ref
 from drkit.drill import history
+from drkit.drill.baseline import GoalPolicy, with_windows
 from drkit.drill.choose_targets import resolve_scenario
 from drkit.drill.cluster_health import HealthBaseline
 from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
@@ -21,11 +23,13 @@ from drkit.drill.preconditions import (
     collect_preconditions,
     find_local_node,
     find_mismatched_servers,
+    find_missing_redundancy,
     replication_problems,
     unfinished_restores,
 )
-from drkit.drill.refusals import NO_WATCHDOG, Preconditions, find_refusals, is_forced
-from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill
+from drkit.drill.refusals import NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
+from drkit.drill.request_paths import trace_request_paths
+from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill, RequestPath
 from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
@@ -55,11 +59,21 @@ class DrillPlan:
     baseline: HealthBaseline
     refusals: tuple[Finding, ...]
     applied_patches: frozenset[int]
+    paths: Mapping[str, RequestPath]
 
 
-def plan_drill(
-    cluster: DrillCluster, name: str, scenario: Scenario, forced: Collection[str], lease: HeldLease | None = None
-) -> DrillPlan:
+@dataclass(frozen=True, kw_only=True)
+class DrillTask:
+    """A scenario to run. ``database`` is the PostgreSQL cluster for it, and ``forced`` the refusals to override."""
+
+    name: str
+    scenario: Scenario
+    database: str
+    goals: GoalPolicy
+    forced: Collection[str]
+
+
+def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None = None) -> DrillPlan:
     """Return the plan for a scenario. ``lease`` is the cluster's lease, if this process holds it.
 
     Raises:
@@ -67,34 +81,53 @@ def plan_drill(
         SourceFailed: the API or a node does not respond.
     """
     clock = SystemClock()
-    snapshot = _take_snapshot(cluster)
-    resolved = resolve_scenario(name, scenario, snapshot)
-    drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE))
-    run = history.reserve_run_name(name, clock) if lease else history.run_name(name, clock.now())
-    faults = _create_faults(cluster, snapshot, drill, run, forced)
-    assessments = tuple(fault.prepare() for fault in faults)
+    snapshot = _take_snapshot(cluster, task.database)
     baseline = HealthBaseline(cluster.fail_fast_api, clock, cluster.target_health)
-    facts = _read_preconditions(cluster, snapshot, drill, assessments, baseline.capture(snapshot), lease)
-    patches = check_patches(cluster.kube, cluster.config.patches) if PATCHES_KEPT in drill.invariants else ()
+    problems = baseline.capture(snapshot)
+    run = history.reserve_run_name(task.name, clock) if lease else history.run_name(task.name, clock.now())
+    try:
+        resolved = resolve_scenario(task.name, task.scenario, snapshot)
+        drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE), database=task.database)
+        faults = _create_faults(cluster, snapshot, drill, run, task.forced)
+    except PreflightFailed as error:
+        if problems:  # the target may be missing only because it is down
+            raise
+        raise NotApplicable(error.message, error.hint) from error
+    assessments = tuple(fault.prepare() for fault in faults)
+    paths, warnings = _trace_paths(cluster, snapshot, drill)
+    facts = _read_preconditions(cluster, snapshot, drill, assessments, problems, lease)
+    facts = replace(facts, not_redundant=find_missing_redundancy(snapshot, paths.values()))
+    patches = check_patches(cluster.kube, cluster.config.all_patches) if PATCHES_KEPT in drill.invariants else ()
     return DrillPlan(
         run=run,
-        drill=drill,
+        drill=with_windows(drill, paths, cluster.config, task.goals),
+        paths=paths,
         snapshot=snapshot,
         faults=faults,
         assessments=assessments,
         baseline=baseline,
-        refusals=find_refusals(drill, facts),
+        refusals=(*find_refusals(drill, facts), *warnings),
         applied_patches=frozenset(patch.number for patch in patches if patch.in_effect),
     )
 
 
-def _take_snapshot(cluster: DrillCluster) -> ClusterSnapshot:
+def _trace_paths(
+    cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill
+) -> tuple[dict[str, RequestPath], list[Finding]]:
+    try:
+        return trace_request_paths(cluster.kube, snapshot, drill), []
+    except DrkitError as error:
+        message = f"outages may stay unexplained: cannot trace the requests of the probes: {error.message}"
+        return {}, [Finding(code="untraced", message=message, severity=Severity.WARNING)]
+
+
+def _take_snapshot(cluster: DrillCluster, database: str) -> ClusterSnapshot:
     config = cluster.config
     snapshot = ClusterSnapshot(
         health=tuple(check.url for check in config.health),
         # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
         kubeconfig_server="" if config.cluster.kubeconfig == "ssh" else cluster.access.server,
-        only_database=Ref.parse(config.drills.database) if config.drills.database else None,
+        only_database=Ref.parse(database) if database else None,
     ).read(cluster.kube, SNAPSHOT_VIEWS)
     return snapshot.with_balancer(cluster.target_health()) if cluster.target_health else snapshot
 

@@ -24,9 +24,10 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.drill.cluster_health import health_problem, health_subject
 from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.pod_spread import find_crowded
 from drkit.drill.probes.probe_database import InstanceAccess
 from drkit.drill.refusals import BackupAge, BudgetStatus, Preconditions
-from drkit.drill.resolved_scenario import Drill
+from drkit.drill.resolved_scenario import Drill, RequestPath
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.power_control import PowerControl
 from drkit.vault.points import selection
@@ -134,6 +135,17 @@ def unfinished_restores(cluster: ClusterView) -> tuple[str, ...]:
     suspended = [owner.subject for owner in owners if SUSPENDED_ANNOTATION in owner.annotations]
     names = ", ".join(first_lines(suspended, _MAX_LISTED))
     return (f"suspended until the remaining data is restored: {names}",) if suspended else ()
+
+
+def find_missing_redundancy(cluster: ClusterView, paths: Collection[RequestPath]) -> tuple[str, ...]:
+    """Describe the probed workloads whose pods share one node, and the databases that would lose every instance."""
+    lost = {ref for path in paths for ref in path.databases if ref in path.lost}
+    # Faults that follow each other may hit every instance without harm.
+    alone = [view for view in cluster.postgres if view.ref in lost and len(set(cluster.nodes_of(view))) == 1]
+    return (
+        *find_crowded(cluster, {ref for path in paths for ref in path.workloads}),
+        *(f"{health_subject(view)} has no instance on another node" for view in alone),
+    )
 
 
 def asynchronous_clusters(cluster: ClusterView) -> dict[Ref, str]:

@@ -16,7 +16,7 @@ from drkit.cluster.lease import LeaseHolder
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.clock import format_timestamp
 from drkit.common.config.time_formats import DailyWindow
-from drkit.common.errors import UsageError
+from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_duration
 from drkit.common.values import Ref
@@ -35,7 +35,8 @@ NOT_ALLOWED, IMPOSSIBLE, BUSY, RESTORING = "not-allowed", "impossible", "busy", 
 UNHEALTHY, QUORUM, SEVERAL_NODES = "unhealthy", "quorum", "several-nodes"
 BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE = "backup-age", "hours", "no-watchdog", "other-machine"
 PROBE_ROUTE, BUDGET, ASYNCHRONOUS = "probe-route", "disruption-budget", "asynchronous"
-FORCEABLE = (RESTORING, UNHEALTHY, QUORUM, SEVERAL_NODES, BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE)
+NOT_REDUNDANT = "not-redundant"
+FORCEABLE = (RESTORING, UNHEALTHY, NOT_REDUNDANT, QUORUM, SEVERAL_NODES, BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE)
 NOT_FORCEABLE = (NOT_ALLOWED, IMPOSSIBLE, BUSY, PROBE_ROUTE)
 ALL = "all"
 """Stands for all of ``FORCEABLE``."""
@@ -46,6 +47,19 @@ TUNNELED_KINDS = SQL_KINDS | {DNS}
 _BOOT_SECONDS = 60.0
 """A server counts as affected for this long after power-on, until its etcd member has rejoined."""
 _MAX_LISTED = 5
+
+
+class NotApplicable(PreflightFailed):
+    """A scenario does not fit this cluster, or is not allowed on it. A suite skips it."""
+
+
+def require_applicable(refusals: Iterable[Finding]) -> None:
+    """Raise ``NotApplicable`` if a refusal would be the same every night."""
+    lasting = [
+        f"{refusal.code}: {refusal.message}" for refusal in refusals if refusal.code in {NOT_ALLOWED, IMPOSSIBLE}
+    ]
+    if lasting:
+        raise NotApplicable("\n".join(lasting), "nothing was touched")
 
 
 def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Finding, ...]:
@@ -59,6 +73,7 @@ def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Finding, ...]:
         ),
         *_check_exclusive(facts),
         *_check_health(facts),
+        *(Finding(code=NOT_REDUNDANT, message=problem) for problem in facts.not_redundant),
         *_check_quorum(drill, facts),
         *_check_single_node(drill, facts),
         *_check_backup_age(facts),
@@ -311,6 +326,7 @@ class Preconditions:
         nodes: the nodes that probes can tunnel through.
         restores: descriptions of running or unfinished restores.
         unreachable: descriptions of the services that probes cannot reach.
+        not_redundant: descriptions of what the probes depend on and could not fail over.
         local_node: the node that drkit runs on, if any.
         mismatched_servers: provider servers that have a target's name but may belong to another cluster.
         asynchronous: the primary's node for each PostgreSQL cluster with asynchronous replication.
@@ -331,6 +347,7 @@ class Preconditions:
     nodes: tuple[str, ...] = ()
     restores: tuple[str, ...] = ()
     unreachable: tuple[str, ...] = ()
+    not_redundant: tuple[str, ...] = ()
     local_node: str = ""
     mismatched_servers: tuple[str, ...] = ()
     asynchronous: Mapping[Ref, str] = field(default_factory=dict)

@@ -12,6 +12,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.views.cluster_view import ClusterView
 from drkit.cluster.views.data_views import ConfigMapView, SecretView
 from drkit.cluster.views.network_views import IngressView
 from drkit.cluster.views.workload_views import WorkloadView
@@ -49,7 +50,7 @@ def trace_request_path(
     """Return the path of one probe. ``read_secret`` returns the values of a Secret."""
     if probe.kind == KUBE_API:
         return _api_path(snapshot, probe)
-    backend = _find_backend(snapshot, probe.options["url"]) if probe.kind == HTTP else None
+    backend = find_backend(snapshot, probe.options["url"]) if probe.kind == HTTP else None
     services = _database_services(snapshot, backend, read_secret) if backend else set()
     resolves_names = bool(services) or probe.kind == DNS
     if probe.service.name:
@@ -71,6 +72,7 @@ def trace_request_path(
         workloads=tuple(sorted(nodes)),
         lost=tuple(owner for owner in sorted(nodes) if _loses_all_pods(owner, nodes, drill)),
         databases=tuple(database.ref for database in snapshot.postgres if database.service("rw") in services),
+        single=tuple(owner for owner in sorted(nodes) if len(nodes[owner]) == 1),
         pooled=bool(poolers),
     )
 
@@ -89,7 +91,8 @@ def _balancer_port(snapshot: ClusterSnapshot, probe: Probe) -> int | None:
     return url.port if url.port in snapshot.balancer_ports else _DEFAULT_PORTS.get(url.scheme)
 
 
-def _find_backend(snapshot: ClusterSnapshot, url: str) -> WorkloadView | None:
+def find_backend(snapshot: ClusterView, url: str) -> WorkloadView | None:
+    """Return the workload to which an Ingress routes a URL."""
     parts = urlsplit(url)
     routes = [route for route in snapshot.routes() if (parts.path or "/").startswith(route.path)]
     return next((route.workload for host in (parts.hostname, "") for route in routes if route.host == host), None)

@@ -19,14 +19,21 @@ VIA_AFFECTED = "affected"
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 """The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""
 
+KIND_NAMES = {HTTP: "pages", SQL_WRITE: "writes", SQL_READ: "reads", KUBE_API: "api", DNS: "dns", TCP: "tcp"}
+"""What verdicts and ``drills.windows`` call each kind."""
 PROMOTED, RESCHEDULED = "promoted", "rescheduled"
 NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT = "no acknowledged write lost", "one primary", "patches kept"
 
 
+NO_FAILOVER = "no failover or eviction"
 BACKUP = "backup"
 """The only job that can run during the fault phase."""
 
 API_SERVICE: Final = Ref("default", "kubernetes")
+
+
+REDUNDANT, SINGLE_POD, SINGLE_POD_LOST = "redundant", "single pod", "single pod lost"
+"""Whether a probe's requests depend on a workload with one pod, and whether the drill takes that pod down."""
 
 
 class Probe(Value):
@@ -39,6 +46,7 @@ class Probe(Value):
         every: seconds between requests, regardless of responses.
         timeout: seconds until a request fails.
         window: the longest allowed outage in seconds; None if the probe is not judged.
+        goal: the scenario's own window, which a baseline replaces.
         session: whether to use one long-lived connection in addition to new ones.
         options: depend on the kind; see ``resolve_probes``.
     """
@@ -49,6 +57,7 @@ class Probe(Value):
     every: float
     timeout: float
     window: float | None
+    goal: float | None = None
     session: bool = False
     options: Mapping[str, str] = {}
 
@@ -96,6 +105,7 @@ class Drill(Value):
         expect: the events that must occur, such as ``PROMOTED``.
         invariants: what must be true at the end, such as ``NOTHING_LOST``.
         during: the job to run during the fault phase: ``backup`` or empty.
+        database: the PostgreSQL cluster that was chosen for a scenario that names none.
     """
 
     scenario: str
@@ -109,6 +119,12 @@ class Drill(Value):
     invariants: tuple[str, ...] = ()
     during: str = ""
     disposable_only: bool = False
+    database: str = ""
+
+
+def drill_name(scenario: str, database: str) -> str:
+    """Return the name of a scenario together with the PostgreSQL cluster that it ran on."""
+    return f"{scenario} ({database})" if database else scenario
 
 
 def series_name(probe: str, *, session: bool) -> str:
@@ -124,6 +140,7 @@ class RequestPath(Value):
         services: the Services that route them.
         workloads: the workloads and PostgreSQL clusters that answer them.
         lost: the workloads among these that lose all their pods in this drill. Others need no rescheduled pod.
+        single: the workloads that have only one pod.
         databases: the PostgreSQL clusters whose primary they need.
         pooled: whether they pass through PgBouncer.
     """
@@ -133,7 +150,14 @@ class RequestPath(Value):
     workloads: tuple[Ref, ...] = ()
     lost: tuple[Ref, ...] = ()
     databases: tuple[Ref, ...] = ()
+    single: tuple[Ref, ...] = ()
     pooled: bool = False
+
+    @property
+    def redundancy(self) -> str:
+        if set(self.single) & set(self.lost):
+            return SINGLE_POD_LOST
+        return SINGLE_POD if self.single else REDUNDANT
 
 
 def direct_path(probe: Probe) -> RequestPath:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from drkit import __version__
 from drkit.cluster.lease import HeldLease
 from drkit.cluster.sql.pod_client import PodClient
+from drkit.cluster.views.data_views import LeaseView
 from drkit.common import shutdown
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
@@ -20,15 +21,16 @@ from drkit.drill import history
 from drkit.drill.cluster_health import check_patch_survival
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.measurement import Measurement, ProbeContext
+from drkit.drill.object_changes import ClusterChange
 from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
-from drkit.drill.plan_drill import DrillPlan, plan_drill
+from drkit.drill.plan_drill import DrillPlan, DrillTask, plan_drill
+from drkit.drill.pod_spread import read_spread
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
-from drkit.drill.record import BeginEntry, RecordEntry, Recorder, read_record
-from drkit.drill.refusals import FORCEABLE, blocking_refusals
-from drkit.drill.request_paths import trace_request_paths
-from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE, Drill, RequestPath
-from drkit.drill.scenario_model import Scenario
+from drkit.drill.record import LEASE_ACQUIRED, LEFT_BEHIND, BeginEntry, RecordEntry, Recorder, read_record
+from drkit.drill.refusals import FORCEABLE, blocking_refusals, require_applicable
+from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE
+from drkit.drill.side_effects import drop_probe_databases, record_side_effects, revert_side_effects
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
 
@@ -38,9 +40,7 @@ _LEDGER_SECONDS = 60.0
 """How long replicas may take to catch up once the cluster is healthy."""
 
 
-def run_drill(
-    cluster: DrillCluster, name: str, scenario: Scenario, forced: Collection[str], lease: HeldLease, reporter: Reporter
-) -> Verdict:
+def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter: Reporter) -> Verdict:
     """Plan a drill, run it unless it is refused, and judge its record. The drill stops if the lease is lost.
 
     Raises:
@@ -48,11 +48,11 @@ def run_drill(
         Interrupted: a signal arrived. The faults were reverted.
         DrkitError: the drill failed. The faults were reverted.
     """
-    plan = plan_drill(cluster, name, scenario, forced, lease)
-    _enforce_refusals(plan.refusals, forced, reporter)
-    paths = _trace_paths(cluster, plan, reporter)
+    plan = plan_drill(cluster, task, lease)
+    require_applicable(plan.refusals)
+    _enforce_refusals(plan.refusals, task.forced, reporter)
     record = history.record_path(plan.run)
-    with _probe_databases(cluster, plan.drill, reporter) as passwords:
+    with _probe_databases(cluster, plan, reporter) as passwords:
         components = DrillComponents(
             faults=plan.faults,
             measurement=_measurement(cluster, plan, passwords, lease),
@@ -62,7 +62,7 @@ def run_drill(
             concurrent_job=partial(run_concurrently, plan.drill.during, cluster.config_file),
         )
         try:
-            run_phases(record, _begin_entry(cluster, plan, paths), components, reporter)
+            run_phases(record, _begin_entry(cluster, plan), components, reporter)
         except BaseException:
             with suppress(OSError, ValueError):  # the record may be empty, and the first error is the one to report
                 _judge_and_report(record)
@@ -90,33 +90,21 @@ def _enforce_refusals(refusals: Sequence[Finding], forced: Collection[str], repo
         )
 
 
-def _trace_paths(cluster: DrillCluster, plan: DrillPlan, reporter: Reporter) -> dict[str, RequestPath]:
-    try:
-        return trace_request_paths(cluster.kube, plan.snapshot, plan.drill)
-    except DrkitError as error:
-        reporter.warn(f"outages may stay unexplained: cannot trace the requests of the probes: {error.message}")
-        return {}
-
-
 @contextmanager
-def _probe_databases(cluster: DrillCluster, drill: Drill, reporter: Reporter) -> Iterator[dict[Ref, str]]:
-    """Create the probe databases for the context, and yield their passwords by PostgreSQL cluster."""
-
-    def drop(database: Ref) -> None:
+def _probe_databases(cluster: DrillCluster, plan: DrillPlan, reporter: Reporter) -> Iterator[dict[Ref, str]]:
+    """Create the probe databases, and yield their passwords by PostgreSQL cluster. An error drops them."""
+    databases = list(dict.fromkeys(probe.cluster for probe in plan.drill.probes if probe.kind in SQL_KINDS))
+    record_side_effects(cluster, read_spread(plan.snapshot), databases)
+    with shutdown.reverting():
         try:
-            probe_database.drop_database(cluster.kube, database)
-        except DrkitError as error:
-            reporter.warn(f"{database}: could not drop the drill's database: {error.message}")
-
-    passwords = {}
-    with shutdown.reverting(), ExitStack() as stack:
-        for database in dict.fromkeys(probe.cluster for probe in drill.probes if probe.kind in SQL_KINDS):
-            stack.callback(drop, database)  # first: an interrupted creation must be cleaned up too
-            passwords[database] = probe_database.create_database(cluster.kube, database)
-        yield passwords
+            yield {database: probe_database.create_database(cluster.kube, database) for database in databases}
+        except BaseException:
+            for finding in drop_probe_databases(cluster):
+                reporter.warn(finding.message)
+            raise
 
 
-def _begin_entry(cluster: DrillCluster, plan: DrillPlan, paths: Mapping[str, RequestPath]) -> BeginEntry:
+def _begin_entry(cluster: DrillCluster, plan: DrillPlan) -> BeginEntry:
     return BeginEntry(
         at=0.0,
         run=plan.run,
@@ -126,7 +114,7 @@ def _begin_entry(cluster: DrillCluster, plan: DrillPlan, paths: Mapping[str, Req
         cluster=cluster.name,
         disposable=cluster.disposable,
         caveats=cluster.plugin.drill_caveats(plan.snapshot.workloads) if cluster.plugin else (),
-        paths=paths,
+        paths=plan.paths,
     )
 
 
@@ -144,14 +132,22 @@ def _measurement(cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref,
 
 
 def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
-    """Yield the rows of every write probe on every instance of its cluster, and the state of the patches."""
+    """Yield the rows of every write probe on every instance, and the last observations. Then clean up."""
     for probe in plan.drill.probes:
         if probe.kind == SQL_WRITE:
             clients = _instance_clients(cluster, plan, probe.cluster, probe.options["database"])
             instances = [LedgerInstance(client.pod, client) for client in clients]
             yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)
     if PATCHES_KEPT in plan.drill.invariants:
-        yield check_patch_survival(cluster.kube, cluster.config.patches, plan.applied_patches, recorder)
+        yield check_patch_survival(cluster.kube, cluster.config.all_patches, plan.applied_patches, recorder)
+    for database in sorted({ref for path in plan.paths.values() for ref in path.databases}):
+        with suppress(DrkitError):  # the wait then counts as part of the promotion
+            lease, now = LeaseView.read(cluster.kube, database), recorder.at()
+            if lease and lease.acquired and (SystemClock().now() - lease.acquired).total_seconds() < now:
+                yield ClusterChange(LEASE_ACQUIRED, str(database), timestamp=lease.acquired).to_event(now, within=now)
+    for finding in revert_side_effects(cluster):
+        details = {"message": finding.message, "severity": finding.severity.value}
+        yield ClusterChange(LEFT_BEHIND, finding.subject, details).to_event(recorder.at())
 
 
 def _instance_clients(cluster: DrillCluster, plan: DrillPlan, ref: Ref, database: str) -> list[PodClient]:

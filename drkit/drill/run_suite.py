@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.cluster.lease import HeldLease, acquire_lease
+from drkit.cluster.views.postgres_views import PostgresView
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import find_config
@@ -15,13 +16,26 @@ from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_duration
 from drkit.drill import history
-from drkit.drill.plan_drill import DrillPlan, plan_drill
-from drkit.drill.refusals import blocking_refusals, check_forceable
-from drkit.drill.report.suite_report import DrillPreview, SkippedScenario, SuitePreview, SuiteResult
+from drkit.drill.baseline import GoalPolicy
+from drkit.drill.plan_drill import DrillPlan, DrillTask, plan_drill
+from drkit.drill.refusals import NotApplicable, blocking_refusals, check_forceable, require_applicable
+from drkit.drill.report.suite_report import (
+    CLAIMS,
+    FAILED,
+    NIGHTLY,
+    REFUSED,
+    SKIPPED,
+    DrillPreview,
+    SkippedScenario,
+    SuitePreview,
+    SuiteResult,
+)
 from drkit.drill.report.verdict_text import verdict_headline
+from drkit.drill.resolved_scenario import drill_name
 from drkit.drill.run_drill import run_drill
-from drkit.drill.scenario_files import ScenarioFile, find_scenario, load_scenarios, load_suite
+from drkit.drill.scenario_files import ScenarioFile, find_scenario, find_scenarios, load_scenarios, load_suite
 from drkit.drill.scenario_model import Scenario
+from drkit.drill.snapshot import ClusterSnapshot, find_postgres
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.drill.undo_drills import lock_drills, recover_api, require_clean
 from drkit.drill.verdict import Verdict
@@ -39,6 +53,8 @@ class DrillRequest:
     suite: str = ""
     repeat: int = 1
     forced: Collection[str] = ()
+    database: str = ""
+    """The only PostgreSQL cluster to drill."""
 
 
 def run_suite(request: DrillRequest, reporter: Reporter) -> SuiteResult:
@@ -51,14 +67,26 @@ def run_suite(request: DrillRequest, reporter: Reporter) -> SuiteResult:
         DrkitError: the only scenario could not run.
     """
     cluster, scenarios = _open(request, reporter)
-    runs, name = [*scenarios] * request.repeat, request.suite or "run"
+    return run_scenarios(cluster, scenarios, request, reporter)
+
+
+def run_scenarios(
+    cluster: DrillCluster, scenarios: Scenarios, request: DrillRequest, reporter: Reporter
+) -> SuiteResult:
+    """Run scenarios that are loaded already; see ``run_suite``."""
+    name = request.suite or "run"
     with lock_drills(cluster.name, f"drill {name}"):
         cluster = recover_api(cluster, reporter)  # the lease needs the API
         with acquire_lease(cluster.fail_fast_api, f"drill {name}", on_wait=reporter.note) as lease:
             cluster = require_clean(cluster, reporter)
-            verdicts, not_run = _run_in_order(cluster, runs, request.forced, lease, reporter)
+            runs = _list_tasks(cluster, scenarios, request) * request.repeat
+            if len(runs) == 1 and not request.suite:
+                return SuiteResult(suite=name, verdicts=(run_drill(cluster, runs[0], lease, reporter),))
+            verdicts, not_run = _run_in_order(cluster, runs, lease, reporter)
+    if not (verdicts or request.suite) and all(entry.state == SKIPPED for entry in not_run):
+        raise NotApplicable("\n".join(dict.fromkeys(f"{entry.scenario}: {entry.reason}" for entry in not_run)))
     result = SuiteResult(suite=name, verdicts=verdicts, not_run=not_run)
-    return result if len(runs) == 1 else history.store_suite(result, SystemClock().now())
+    return history.store_suite(result, SystemClock().now())
 
 
 def preview_suite(request: DrillRequest, reporter: Reporter) -> SuitePreview:
@@ -69,13 +97,17 @@ def preview_suite(request: DrillRequest, reporter: Reporter) -> SuitePreview:
     """
     cluster, scenarios = _open(request, reporter)
     previews, not_run = [], []
-    for entry, scenario in scenarios:
+    tasks = _list_tasks(cluster, scenarios, request)
+    for task in tasks:
         try:
-            previews.append(_preview(plan_drill(cluster, entry.name, scenario, request.forced), request.forced))
+            plan = plan_drill(cluster, task)
+            if request.suite:
+                require_applicable(plan.refusals)
+            previews.append(_preview(plan, request.forced))
         except PreflightFailed as error:
-            if len(scenarios) == 1:
+            if len(tasks) == 1:
                 raise
-            not_run.append(_not_run(entry.name, error))
+            not_run.append(_not_run(task, error))
     return SuitePreview(plans=tuple(previews), not_run=tuple(not_run))
 
 
@@ -89,33 +121,56 @@ def _open(request: DrillRequest, reporter: Reporter) -> tuple[DrillCluster, Scen
         scenarios = load_scenarios(find_scenario(name, file) for name in request.names)
     check_forceable(request.forced)  # a usage error comes before an error in the configuration
     config, _ = read_own_config(file)  # verdicts are recorded under the name
+    for name in config.drills.windows.keys() - {entry.name for entry in find_scenarios(file)}:
+        reporter.warn(f"drills.windows: there is no scenario {name}")
     return open_target_cluster(config, file, reporter), scenarios
 
 
+def _list_tasks(cluster: DrillCluster, scenarios: Scenarios, request: DrillRequest) -> list[DrillTask]:
+    """Return one task for each scenario, and for each PostgreSQL cluster if it needs one."""
+    snapshot = ClusterSnapshot().read(cluster.kube, [PostgresView])
+    databases = [str(view.ref) for view in snapshot.postgres]
+    if chosen := request.database or cluster.config.drills.database:
+        databases = [str(find_postgres("--cluster" if request.database else "drills.database", chosen, snapshot).ref)]
+    goals = {NIGHTLY: GoalPolicy.NEVER, CLAIMS: GoalPolicy.ALWAYS}.get(request.suite, GoalPolicy.WITHOUT_BASELINE)
+    return [
+        DrillTask(
+            name=entry.name,
+            scenario=scenario if databases else scenario.without_database(),
+            database=database,
+            goals=goals,
+            forced=request.forced,
+        )
+        for entry, scenario in scenarios
+        for database in (databases if databases and scenario.needs_database else [""])
+    ]
+
+
 def _run_in_order(
-    cluster: DrillCluster, scenarios: Scenarios, forced: Collection[str], lease: HeldLease, reporter: Reporter
+    cluster: DrillCluster, tasks: Sequence[DrillTask], lease: HeldLease, reporter: Reporter
 ) -> tuple[tuple[Verdict, ...], tuple[SkippedScenario, ...]]:
     verdicts, not_run = [], []
     needs_cooldown = needs_cleanup = False
     cooldown = cluster.config.drills.cooldown
-    for entry, scenario in scenarios:
+    for task in tasks:
         if needs_cooldown:
             with reporter.task(f"cooling down for {format_duration(cooldown)}"):
                 process.pause(cooldown)
         try:
             if needs_cleanup:
                 cluster, needs_cleanup = require_clean(cluster, reporter), False
-            verdicts.append(run_drill(cluster, entry.name, scenario, forced, lease, reporter))
+            verdicts.append(run_drill(cluster, task, lease, reporter))
         except DrkitError as error:
-            if isinstance(error, Interrupted) or len(scenarios) == 1:
+            if isinstance(error, Interrupted):
                 raise
             needs_cooldown = needs_cleanup = needs_cleanup or not isinstance(error, PreflightFailed)
-            not_run.append(_not_run(entry.name, error))
-            reporter.warn(f"{entry.name}: {not_run[-1].reason}")
+            not_run.append(_not_run(task, error))
+            report = reporter.note if isinstance(error, NotApplicable) else reporter.warn
+            report(f"{not_run[-1].scenario}: {not_run[-1].reason}")
         else:
             needs_cooldown = True
-            if len(scenarios) > 1:  # a suite takes hours, and its reports come at the end
-                reporter.note(f"{entry.name}: {verdict_headline(verdicts[-1])}")
+            if len(tasks) > 1:  # a suite takes hours, and its reports come at the end
+                reporter.note(f"{verdicts[-1].name}: {verdict_headline(verdicts[-1])}")
     return tuple(verdicts), tuple(not_run)
 
 
@@ -128,8 +183,10 @@ def _preview(plan: DrillPlan, forced: Collection[str]) -> DrillPreview:
     )
 
 
-def _not_run(scenario: str, error: DrkitError) -> SkippedScenario:
+def _not_run(task: DrillTask, error: DrkitError) -> SkippedScenario:
+    state = REFUSED if isinstance(error, PreflightFailed) else FAILED
     return SkippedScenario(
-        scenario=scenario,
-        reason="; ".join(line.removeprefix(f"{scenario}: ") for line in mask(error.message).splitlines()),
+        scenario=drill_name(task.name, task.database),
+        state=SKIPPED if isinstance(error, NotApplicable) else state,
+        reason="; ".join(line.removeprefix(f"{task.name}: ") for line in mask(error.message).splitlines()),
     )

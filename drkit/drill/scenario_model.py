@@ -28,7 +28,7 @@ from pydantic import (
 
 from drkit.common.config.sections import Model
 from drkit.common.config.time_formats import DURATION_PATTERN, try_parse_duration
-from drkit.drill.resolved_scenario import PATCHES_KEPT, PROBE_KINDS, SQL_WRITE
+from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROBE_KINDS, SQL_WRITE
 
 _SIZES = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
 _SIZE = re.compile(rf"([0-9]{{1,15}}) ?({'|'.join(_SIZES)})")
@@ -127,6 +127,12 @@ class KillProcessOptions(FaultOptions):
     """``STOP`` freezes the process until the revert."""
 
 
+class StallOptions(FaultOptions):
+    """How long the node stands still. The rest of the fault's duration shows how the cluster reacts."""
+
+    seconds: Annotated[PositiveSeconds, Field(le=20)] = 3.0
+
+
 class RestartServiceOptions(FaultOptions):
     """The systemd unit to restart. On an agent, ``k3s`` stands for ``k3s-agent``."""
 
@@ -165,6 +171,7 @@ FAULT_KINDS: dict[str, FaultKind] = {
     ),
     "fill-disk": FaultKind("fill a file system on the node", NODE, FillDiskOptions),
     "kill-process": FaultKind("send a signal to a process on the node", NODE, KillProcessOptions),
+    "stall": FaultKind("stop k3s and all pods on the node for a few seconds", NODE, StallOptions),
     "restart-service": FaultKind("restart a systemd service on the node", NODE, RestartServiceOptions),
     "upgrade-k3s": FaultKind("upgrade k3s on the node, as its installer does", NODE),
     "delete-pod": FaultKind("delete a pod, which its controller then replaces", POD, DeletePodOptions),
@@ -219,7 +226,7 @@ class ProbeSpec(ScenarioModel):
     timeout: Annotated[PositiveSeconds, Field(le=60)] = 2.0
     """The time after which a request fails."""
     window: Seconds | None = None
-    """The longest allowed outage. Without a window, the probe is recorded but not judged."""
+    """The goal for the longest outage, which a baseline replaces. Without it, the probe is recorded but not judged."""
     session: bool = False
     """Whether to use one long-lived connection in addition to new ones."""
 
@@ -243,7 +250,7 @@ class TcpProbeSpec(ProbeSpec):
 
 
 class SqlProbeSpec(ProbeSpec):
-    """The settings common to SQL probes. ``cluster`` defaults to the only CloudNativePG cluster.
+    """The settings common to SQL probes. ``cluster`` defaults to each CloudNativePG cluster in turn.
 
     Probes use a temporary database. A scenario cannot select an application's database.
     """
@@ -307,7 +314,7 @@ class NodeSelector(ScenarioModel):
     name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)
     """Select only the node with this name."""
     cluster: ClusterName | None = None
-    """The PostgreSQL cluster. Defaults to the only one."""
+    """The PostgreSQL cluster. Defaults to each in turn."""
     which: Literal["first", "each"] = "first"
     """``each`` targets all matches in turn. ``after`` then counts from the end of the previous fault."""
     of_at_least: int = Field(default=1, ge=1, le=99)
@@ -321,7 +328,7 @@ class PodSelector(ScenarioModel):
     namespace: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)
     labels: dict[str, str] = Field(default={}, validate_default=True)
     cluster: ClusterName | None = None
-    """The PostgreSQL cluster. Defaults to the only one."""
+    """The PostgreSQL cluster. Defaults to each in turn."""
     which: Literal["first", "each", "all"] = "first"
     """``each`` targets all matches in turn, ``all`` targets them at once."""
     of_at_least: int = Field(default=1, ge=1, le=99)
@@ -380,6 +387,13 @@ else:
     AnyFault = Annotated[Union[tuple(FAULTS.values())], Field(discriminator="fault")]  # noqa: UP007 - built at run time
 
 
+_DATABASE_ROLES = frozenset({"worker-with-primary", "with-primary", "primary", "replica", "pooler"})
+
+
+def _probes_any_database(probe: ProbeSpec) -> bool:
+    return isinstance(probe, SqlProbeSpec) and probe.cluster is None
+
+
 class SteadyState(ScenarioModel):
     """How long every probe has to succeed before the first fault."""
 
@@ -402,7 +416,9 @@ class Scenario(ScenarioModel):
     """Run `drkit backup` during the faults. The backup must succeed."""
     expect: tuple[Literal["promoted", "rescheduled"], ...] = ()
     """The events that must occur."""
-    invariants: tuple[Literal["no acknowledged write lost", "one primary", "patches kept"], ...] = ()
+    invariants: tuple[
+        Literal["no acknowledged write lost", "one primary", "patches kept", "no failover or eviction"], ...
+    ] = ()
     """The invariants that must hold at the end. Only patches that were applied at the start are checked."""
     needed: int = Field(default=25, ge=1, le=1000)
     """The number of consecutive successes that end an outage (5 seconds at the default rate).
@@ -413,6 +429,19 @@ class Scenario(ScenarioModel):
     """How long the cluster may take to recover after the last revert."""
     disposable_only: bool = False
     """Refuse the scenario on a cluster that is not disposable, regardless of ``drills.allow``."""
+
+    @property
+    def needs_database(self) -> bool:
+        """Whether a probe or a fault needs a PostgreSQL cluster and names none."""
+        selectors = [fault.on for fault in self.faults if fault.on.cluster is None]
+        roles = {selector.node if isinstance(selector, NodeSelector) else selector.pod for selector in selectors}
+        return bool(roles & _DATABASE_ROLES) or any(map(_probes_any_database, self.probes))
+
+    def without_database(self) -> Scenario:
+        """Return what is left to measure on a cluster without PostgreSQL."""
+        probes = [probe for probe in self.probes if not _probes_any_database(probe)]
+        invariants = tuple(name for name in self.invariants if name not in {NOTHING_LOST, ONE_PRIMARY})
+        return self.model_copy(update={"probes": probes, "invariants": invariants}) if probes else self
 
     @field_validator("probes")
     @classmethod
@@ -428,7 +457,7 @@ class Scenario(ScenarioModel):
     def _require_write_probe(cls, invariants: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         probes = info.data.get("probes")
         if (
-            set(invariants) - {PATCHES_KEPT}
+            set(invariants) & {NOTHING_LOST, ONE_PRIMARY}
             and probes is not None
             and SQL_WRITE not in {probe.kind for probe in probes}
         ):

@@ -93,7 +93,7 @@ def find_postgres(label: str, name: str | None, snapshot: ClusterSnapshot) -> Po
         )
     if len(matches) > 1:
         raise PreflightFailed(
-            f"{label}: expected one PostgreSQL cluster; there are {available}", "name one: `cluster: NAMESPACE/NAME`"
+            f"{label}: expected one PostgreSQL cluster; there are {available}", "choose one: --cluster NAMESPACE/NAME"
         )
     return matches[0]
 

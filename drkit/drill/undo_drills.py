@@ -13,6 +13,7 @@ from drkit.common.progress import Reporter
 from drkit.common.waiting import poll
 from drkit.drill.faults.cleanup import CleanupResult, revert_leftovers
 from drkit.drill.probes import probe_database
+from drkit.drill.side_effects import revert_side_effects
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.vault.points.archive_names import slug
 
@@ -22,7 +23,7 @@ _API_TIMEOUT = 240.0
 
 
 def undo_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
-    """Revert the faults of earlier drills, and drop their databases.
+    """Revert the faults of earlier drills, drop their databases, and spread the pods as before.
 
     Raises:
         ClusterBusy: a drill is running on this machine.
@@ -32,8 +33,9 @@ def undo_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
     with lock_drills(cluster.name, "drill undo"):
         cluster, result = _revert_all(cluster, reporter)
         try:
-            if _api_is_up(cluster):
+            if api_is_up(cluster):
                 result.reverted += probe_database.drop_leftovers(cluster.kube)
+                result.failed += [finding.message for finding in revert_side_effects(cluster) if finding.is_failure]
         except DrkitError as error:
             result.failed.append(f"could not clean up the drill's database: {error.message}")
     return result
@@ -60,7 +62,7 @@ def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
 
 def recover_api(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
     """Revert leftovers if they may be keeping the API down, and return the connections to use from now on."""
-    if not _api_is_up(cluster):
+    if not api_is_up(cluster):
         reporter.warn("the cluster's API does not answer: reverting any leftovers of earlier drills")
         cluster, result = _revert_all(cluster, reporter)
         for line in result.reverted:
@@ -80,16 +82,18 @@ def require_clean(cluster: DrillCluster, reporter: Reporter) -> DrillCluster:
         reporter.note(line)
     if result.failed:
         raise FaultFailed("\n".join(["cannot revert the leftovers of an earlier drill:", *result.failed]))
+    for finding in revert_side_effects(cluster):
+        reporter.warn(finding.message)
     return cluster
 
 
 def _revert_all(cluster: DrillCluster, reporter: Reporter) -> tuple[DrillCluster, CleanupResult]:
     """If the API was down, connect again and repeat once it is back, because only the API lists all nodes."""
-    if _api_is_up(cluster):
+    if api_is_up(cluster):
         return cluster, _revert_once(cluster, cluster.kube)
     first = _revert_once(cluster, None)
     with reporter.task("waiting for the cluster's API"):
-        if not poll(lambda: _api_is_up(cluster), seconds=_API_TIMEOUT):
+        if not poll(lambda: api_is_up(cluster), seconds=_API_TIMEOUT):
             return cluster, first
     reconnected = open_target_cluster(cluster.config, cluster.config_file, reporter)
     second = _revert_once(reconnected, reconnected.kube)
@@ -100,7 +104,8 @@ def _revert_once(cluster: DrillCluster, api: KubeApi | None) -> CleanupResult:
     return revert_leftovers(cluster.name, cluster.nodes.values(), cluster.power, api, cluster.watchdog)
 
 
-def _api_is_up(cluster: DrillCluster) -> bool:
+def api_is_up(cluster: DrillCluster) -> bool:
+    """Return whether the API answers at once."""
     try:
         cluster.fail_fast_api.get(_PING_PATH)
     except KubeUnreachable:

@@ -13,6 +13,7 @@ from pydantic import Field, computed_field
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.record import PatchSurvival
+from drkit.drill.resolved_scenario import REDUNDANT, drill_name
 
 PASSED, EXCEEDED, LOST, INVALID = "passed", "exceeded", "lost", "invalid"
 OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
@@ -27,8 +28,23 @@ RESCHEDULING = "rescheduling"
 RECONNECTION = "reconnection"
 OTHER = "not explained"
 REPLICATION = "synchronous replication"
-PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION)
+LEASE = "wait for the primary's Lease"
+RETURN = "return of the node"
+PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION, LEASE, RETURN)
 """The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
+_SETTINGS = {
+    DETECTION: "node-monitor-grace-period",
+    ENDPOINTS: "readinessProbe",
+    BALANCER: "the health check's interval and retries",
+    PROMOTION: "the operator's placement and --leader-lease-duration",
+    RESCHEDULING: "replicas and tolerationSeconds",
+    RECONNECTION: "the client's timeouts, such as PgBouncer's server_connect_timeout",
+    REPLICATION: "spec.postgresql.synchronous",
+    LEASE: "spec.primaryLease",
+    RETURN: "readinessProbe",
+}
+_POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
+"""No grace period has to pass if a pod fails on a healthy node."""
 
 
 class OutagePart(Value):
@@ -106,6 +122,12 @@ class ProbeSeries(Value):
     latency_p50: float
     latency_p99: float
     skipped: int = 0
+    goal: float | None = None
+    redundancy: str = REDUNDANT
+
+    @property
+    def needs_baseline(self) -> bool:
+        return self.window is None and self.goal is not None
 
 
 class FaultTimes(Value):
@@ -179,6 +201,7 @@ class Verdict(Value):
         patches: None unless the drill requires ``patches kept``.
         caveats: the limits of the result that the provider reports.
         inconclusive: whether the run is invalid, even if lost writes determine the outcome.
+        harmed: whether there were two primaries, or the cluster was not left as it was found.
     """
 
     run: str
@@ -199,6 +222,8 @@ class Verdict(Value):
     patches: PatchSurvival | None = None
     caveats: tuple[str, ...] = ()
     inconclusive: bool = False
+    harmed: bool = False
+    database: str = ""
     files: DrillFiles | None = Field(default=None, exclude_if=lambda files: files is None)
     """Where the reports were just written. The stored verdict leaves it out, so it depends on the record alone."""
 
@@ -207,10 +232,34 @@ class Verdict(Value):
         """Whether the measured outages can be trusted."""
         return self.outcome != INVALID and not self.inconclusive
 
+    @property
+    def name(self) -> str:
+        return drill_name(self.scenario, self.database)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def cause(self) -> str:
+        """The largest part of the outage that did worst against its window or goal, with the setting behind it."""
+        outages = [(series, outage) for series in self.series for outage in series.outages]
+        if not outages:
+            return ""
+        _, outage = max(outages, key=lambda pair: _severity(*pair))
+        part = max(outage.parts, key=lambda part: part.seconds, default=None)
+        if part is None:
+            return OTHER
+        on_pods = all("/" in fault.target for fault in self.faults)
+        setting = (_POD_SETTINGS if on_pods else _SETTINGS).get(part.name)
+        return f"{part.name}, {part.seconds:.1f} s; {f'setting: {setting}' if setting else part.evidence}"
+
     @computed_field  # type: ignore[prop-decorator]
     @property
     def exit_code(self) -> int:
         return EXIT_CODES[self.outcome]
+
+
+def _severity(series: ProbeSeries, outage: Outage) -> tuple[float, bool, float]:
+    has_limit = series.window is not None or series.goal is not None
+    return max(series.beyond or 0.0, 0.0), has_limit, outage.seconds
 
 
 def invalid(text: str) -> Finding:

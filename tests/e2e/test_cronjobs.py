@@ -26,6 +26,7 @@ from tests.support.lab.cronjobs import (
     run_job_manually,
     suspend_cronjobs,
 )
+from tests.support.lab.drill_runner import spread_pods
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.waiting import until
 
@@ -178,6 +179,7 @@ def test_job_creates_a_complete_recovery_point(
 @pytest.mark.usefixtures("image")
 def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Path) -> None:
     run_drkit(workload, "backup", "databases")  # creates the signing key
+    spread_pods(Path(workload["config"]))
     drills = {"allow": [SUITE], "address": workload["load_balancer"]["address"]}
     tree = render_lab_tree(workload, tmp_path, storage="256Mi", drills=drills)
     manifest = _with_scenario(suspend_cronjobs(kustomize_tree(workload, tree, tmp_path)))

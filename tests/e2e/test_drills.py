@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.cluster_queries import cluster_status
+from tests.support.lab.cluster_queries import cluster_status, list_objects
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 from tests.support.site import CommandResult, finish
@@ -50,6 +50,8 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     promoted = [event["subject"] for event in verdict["recoveries"] if event["kind"] == "promoted"]
     assert promoted
     assert before not in promoted[0]
+    assert next(event["after"] for event in verdict["recoveries"] if event["kind"] == "promoted") > 14
+    assert "spec.primaryLease" in verdict["cause"]
     (ledger,) = verdict["ledgers"]
     assert ledger["acknowledged"] > 0
     assert not ledger["lost"]
@@ -77,6 +79,8 @@ def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
     assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
     assert cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"] != before
     assert any(entry["longest"] > 1 for entry in verdict["series"]), "a power cut is an outage"
+    assert not verdict["harmed"], verdict["reasons"]
+    assert len({pod["spec"]["nodeName"] for pod in list_objects(runner.lab, "pods", "docfast", "app=docfast")}) == 2
     (ledger,) = verdict["ledgers"]
     assert ledger["acknowledged"] > 0
     assert not ledger["lost"]
@@ -162,7 +166,16 @@ settle: 5m
 
 
 def test_stalled_prober_makes_the_drill_invalid(runner: DrillRunner) -> None:
-    child = runner.start_until_fault("primary-pod-killed")
+    runner.write_scenario(
+        "harmless",
+        """
+title: The prober stalls for longer than the window
+steady: {for: 3s}
+probes: [{kind: kube-api, window: 2s, timeout: 10s, session: false}]
+faults: [{fault: cordon, on: {node: worker}, duration: 10s}]
+""",
+    )
+    child = runner.start_until_fault("harmless")
     prober = find_process(child.pid, "drkit.drill.probes")
     os.kill(prober, signal.SIGSTOP)
     try:
@@ -236,7 +249,7 @@ faults:
 
 
 def test_suite_outcome_is_the_worst_of_its_drills(runner: DrillRunner) -> None:
-    """A scenario that cannot run on this cluster makes the suite invalid."""
+    """A scenario that does not apply to this cluster is skipped."""
     zone = runner.lab["dns"]["zone"]
     for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
         runner.write_scenario(
@@ -256,7 +269,7 @@ faults:
     total = result.json()
     outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
     assert outcomes == {"one": "passed", "two": "exceeded"}, result.err
-    assert (total["outcome"], result.status) == ("invalid", INVALID)
+    assert (total["outcome"], result.status) == ("exceeded", EXCEEDED)
     assert [entry["scenario"] for entry in total["not_run"]] == ["three"]
 
 

@@ -20,6 +20,7 @@ from drkit.common.progress import PlainReporter
 from drkit_lab import running_lab
 from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from tests.support.lab.drill_runner import spread_pods
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import ALERTS, AUDIT, pages
@@ -218,6 +219,7 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
         return "must happen: " in result.out and "refused, unhealthy" not in result.out
 
     until(is_healthy, 300, every=5)
+    spread_pods(Path(runbook_lab.lab["config"]))
     drills = runbook_lab.user.home / "state/drkit/drills"
     earlier_records = set(drills.glob("*.jsonl"))
     child = runbook_lab.shell("drkit drill run worker-down")
@@ -235,6 +237,7 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
     until(lambda: finish(runbook_lab.shell(undo.text)).status == undo.status, 120, every=5)
 
     until(is_healthy, 300, every=5)
+    spread_pods(Path(runbook_lab.lab["config"]))
     report, plan = runbook_lab.blocks("drill-refused-or-invalid")
     runbook_lab.run_block(report)
     planned = finish(runbook_lab.shell(plan.text))  # the killed drill's lease may not have expired yet
@@ -250,6 +253,7 @@ def test_alert_runbook_ends_with_the_cluster_status(runbook_lab: RunbookLab, pag
 def test_failed_drill_runbook_reports_and_repeats_the_drill(runbook_lab: RunbookLab) -> None:
     (runbook_lab.directory / "chaos").mkdir(exist_ok=True)
     (runbook_lab.directory / "chaos/unbearable.yaml").write_text(SCENARIO, encoding="utf-8")
+    spread_pods(Path(runbook_lab.lab["config"]))
     exceeded, _, repeat, undo = PAGES["drill-failed"].blocks
     status = finish(runbook_lab.shell("drkit drill run unbearable")).status
     assert status in {exceeded.status, INVALID}

@@ -1,4 +1,4 @@
-"""The objects that hold data or configuration."""
+"""The objects that hold data, configuration or a lock."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import base64
 from pydantic import Field
 
 from drkit.cluster.views.view import IsSet, ObjectView, Strings, api_resource, at
+from drkit.common.values import Timestamp
 
 
 class ClaimView(ObjectView):
@@ -56,3 +57,12 @@ class ChartConfigView(ObjectView):
     resource = api_resource("helm.cattle.io/v1", "helmchartconfigs", "HelmChartConfig")
 
     values: str = at("spec.valuesContent", default="")
+
+
+class LeaseView(ObjectView):
+    """The heartbeat of a node, or the lock of a PostgreSQL primary since CloudNativePG 1.30."""
+
+    resource = api_resource("coordination.k8s.io/v1", "leases", "Lease")
+
+    acquired: Timestamp | None = at("spec.acquireTime", default=None)
+    renewed: Timestamp | None = at("spec.renewTime", default=None)

@@ -26,6 +26,7 @@ class PostgresView(ObjectView):
 
     instances: int = at("spec.instances", default=1)
     failover_delay: int = at("spec.failoverDelay", default=0)
+    lease_seconds: int = at("spec.primaryLease.leaseDurationSeconds", default=15)
     anti_affinity: bool = at("spec.affinity.enablePodAntiAffinity", default=True)
     isolation_check: bool = at("spec.probes.liveness.isolationCheck.enabled", default=True)
     backup: BackupSettings | None = at("spec.backup", default=None)

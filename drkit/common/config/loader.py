@@ -161,6 +161,11 @@ def update_config(file: Path, changes: Mapping[KeyPath, Any]) -> None:
         state.write_durably(file, text, like=file)
 
 
+def block_style(value: Mapping[str, Any]) -> CommentedMap:
+    """Return a section that ``update_config`` writes on several lines."""
+    return CommentedMap(value)
+
+
 def read_settings(text: str, key_paths: Iterable[KeyPath]) -> dict[KeyPath, Any]:
     """Return values of a valid configuration as they are written, or None for those that are not."""
     document = safe_yaml.load(text, YAML(typ="safe", pure=True))
@@ -203,6 +208,8 @@ def _set_value(document: Any, key_path: Sequence[str | int], value: Any) -> None
     key = key_path[-1]
     if value is ABSENT:
         node.pop(key, None)
+    elif isinstance(value, CommentedMap):  # it has its own style
+        node[key] = value
     elif isinstance(node, CommentedMap) and (comment := _comment_below(node.get(key))):
         node[key] = _flow_style(value, lists=True)
         node.ca.items[key] = [None, None, CommentToken(f"\n{comment}", CommentMark(0)), None]

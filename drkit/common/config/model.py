@@ -13,8 +13,9 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
+from drkit.common.config.failover_section import FailoverConfig
 from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
-from drkit.common.config.patch_section import PATCH_TAGS, Patches
+from drkit.common.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.common.config.sections import (
     CLUSTER,
     DATABASES,
@@ -82,6 +83,7 @@ class Config(Model):
     verify: VerifyConfig = VerifyConfig()
     patches: Patches = []
     """Changes to objects and charts that ``drkit harden`` maintains and a restore reapplies."""
+    failover: FailoverConfig | None = None
     health: list[HealthUrl] = []
     """URLs that must respond after a restore and during drills."""
     drills: DrillsConfig = DrillsConfig()
@@ -93,6 +95,11 @@ class Config(Model):
     targets: dict[str, Target] = {}
     """Restore targets by name, for ``drkit restore --to NAME``. ``here``, the live cluster, is built in."""
     _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    @property
+    def all_patches(self) -> list[Patch]:
+        """The user's patches, followed by those for a fast failover."""
+        return merge_patches((*self.patches, *(self.failover.patches if self.failover else ())))
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Discriminator, Field, JsonValue, Tag
@@ -91,18 +92,40 @@ def _require_unique_objects(patches: list[Patch]) -> list[Patch]:
     """
     first: dict[tuple[str, ...], int] = {}
     for index, patch in enumerate(patches):
-        key = _object_key(patch)
+        key = object_key(patch)
         if key in first:
             raise ValueError(f"expected one patch for each object; {first[key]} and {index} patch the same object")
         first[key] = index
     return patches
 
 
-def _object_key(patch: ObjectPatch | ChartPatch) -> tuple[str, ...]:
+def object_key(patch: ObjectPatch | ChartPatch) -> tuple[str, ...]:
+    """Return the group, kind, namespace and name of the patched object."""
     if isinstance(patch, ChartPatch):
         return "helm.cattle.io", "HelmChartConfig", patch.namespace, patch.chart
     group = patch.api_version.rpartition("/")[0]
     return group, patch.kind, patch.metadata.namespace or "", patch.metadata.name
+
+
+def merge_patches(patches: Iterable[Patch]) -> list[Patch]:
+    """Return one patch for each object. Later fields win; ``create``, ``take_over`` and ``own`` are the first's."""
+    merged: dict[tuple[str, ...], Patch] = {}
+    for patch in patches:
+        first = merged.setdefault(object_key(patch), patch)
+        if first is not patch and isinstance(first, ObjectPatch) and isinstance(patch, ObjectPatch):
+            document = merge_fields(first.model_dump(by_alias=True, exclude_unset=True), patch.desired_object)
+            merged[object_key(patch)] = ObjectPatch.model_validate(document)
+    return list(merged.values())
+
+
+def merge_fields(base: Any, changes: Any, key: str = "") -> Any:
+    """Return ``base`` with ``changes``. Containers are merged by name, and other lists are replaced."""
+    if isinstance(base, dict) and isinstance(changes, dict):
+        return base | {name: merge_fields(base.get(name), value, name) for name, value in changes.items()}
+    if key == "containers" and isinstance(base, list) and isinstance(changes, list):
+        old, new = ({entry.get("name"): entry for entry in entries} for entries in (base, changes))
+        return list(merge_fields(old, new).values())
+    return changes
 
 
 Patches = Annotated[list[Patch], AfterValidator(_require_unique_objects)]

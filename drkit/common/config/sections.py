@@ -297,7 +297,9 @@ class DrillsConfig(Model):
     address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
     """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
     database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
-    """The PostgreSQL cluster (``namespace/name``) for SQL probes. Optional if there is only one."""
+    """The PostgreSQL cluster (``namespace/name``) to drill. Default: each in turn."""
+    windows: dict[str, dict[Literal["pages", "writes", "reads", "api", "dns", "tcp"], Seconds]] = {}
+    """The longest allowed outages by scenario, such as ``worker-down: {pages: 60s}``. They override the baseline."""
     cooldown: Seconds = 60.0
     """The pause between two drills of a suite."""
     k3s_binary: Path | None = None

@@ -12,6 +12,7 @@ The record format is defined in ``drkit.drill.record``. The judge applies these 
   JCGM 106:2012, 8.2). If the difference is below the error, a note marks the run as inconclusive.
 - A request that was skipped because the session was busy is neither a success nor a failure. It counts toward latency,
   and a note is added if it could hide an outage.
+- Requests that were sent late make a run invalid only if the delay could change the outcome.
 - A window of 0 means that no request may fail. Any other window shorter than the probe interval cannot be judged.
 - If the record cannot show what happened, the run is invalid. If the cluster fails to promote a replica, to recover in
   time or to keep a single primary, the outcome is "exceeded".

@@ -13,9 +13,12 @@ from drkit.drill.record import (
     ACKNOWLEDGED,
     BACKUP_ENDED,
     CONFIRMED,
+    FAILING_OVER,
     NEW_PRIMARY,
+    NODE_NOT_READY,
     NOTHING_TO_REVERT,
     POD_CREATED,
+    POD_DELETED,
     POD_READY,
     REVERTED,
     REVERTING,
@@ -28,7 +31,7 @@ from drkit.drill.record import (
     FaultPhase,
     PatchSurvival,
 )
-from drkit.drill.resolved_scenario import BACKUP, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill
+from drkit.drill.resolved_scenario import BACKUP, NO_FAILOVER, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill
 from drkit.drill.verdict import FaultTimes, Milestone, exceeded, invalid, note
 
 _TIMESTAMP_RESOLUTION_SECONDS = 1.0
@@ -213,6 +216,18 @@ def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iter
         yield exceeded("a promotion was expected, but none was observed")
     if RESCHEDULED in drill.expect and RESCHEDULED not in occurred:
         yield exceeded("rescheduling was expected, but no replacement pod became ready")
+
+
+def check_no_failover(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> Iterator[Finding]:
+    """Yield a finding for each reaction to a fault that the cluster has to tolerate."""
+    if NO_FAILOVER not in drill.invariants or faults.first_sent is None:
+        return
+    targets = {injection.target for injection in drill.injections}
+    for timed in events:
+        is_job = timed.event.details.get("owner", "").startswith("Job/")
+        is_eviction = timed.kind == POD_DELETED and timed.node in targets and not is_job
+        if timed.at >= faults.first_sent and (is_eviction or timed.kind in {NODE_NOT_READY, FAILING_OVER, NEW_PRIMARY}):
+            yield exceeded(f"{NO_FAILOVER} was expected, but there was {timed.kind}: {timed.event.subject}")
 
 
 def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Iterator[Finding]:

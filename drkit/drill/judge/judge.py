@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
-from drkit.common.findings import Finding
+from drkit.common.findings import Finding, Severity
 from drkit.drill.judge.entries import GroupedEntries, group_entries
 from drkit.drill.judge.event_times import (
     FaultHistory,
     build_fault_history,
     check_concurrent_backup,
     check_expected_events,
+    check_no_failover,
     check_patches,
     check_watch_errors,
     find_promotions,
@@ -30,13 +31,14 @@ from drkit.drill.judge.outages import (
 )
 from drkit.drill.judge.validity import (
     check_adjacent_tunnel_failures,
+    check_lateness,
     find_run_times,
     validate_run,
     validate_series,
     without_tunnel_failures,
 )
 from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
-from drkit.drill.record import AFTER, BACKUP_ENDED, RecordEntry
+from drkit.drill.record import AFTER, BACKUP_ENDED, LEFT_BEHIND, RecordEntry
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, Drill, direct_path
 from drkit.drill.verdict import (
     INVALID,
@@ -67,10 +69,13 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     recoveries = list_recoveries(promoted, rescheduled, history)
     ledger_checks = check_ledgers(drill, grouped)
     results, findings = _judge_series(drill, grouped, history, collect_causes(drill, events, history), ended)
+    aftermath = [*_check_recovery(drill, grouped, history), *_check_leftovers(grouped)]
     findings = [
         *validate_run(drill, grouped, history),
         *findings,
-        *_check_recovery(drill, grouped, history),
+        *check_lateness(results, grouped),
+        *aftermath,
+        *check_no_failover(drill, events, history),
         *(() if history.first_sent is None else check_expected_events(drill, recoveries)),
         *check_concurrent_backup(drill, grouped.events),
         *check_watch_errors(events),
@@ -99,6 +104,9 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         patches=grouped.patches,
         caveats=begin.caveats,
         inconclusive=any(finding.code == INVALID for finding in findings),
+        harmed=any(finding.is_failure for finding in aftermath)
+        or any(check.ledger.two_primaries for check in ledger_checks),
+        database=drill.database,
     )
 
 
@@ -125,17 +133,19 @@ def _judge_series(
         baseline = percentile(latencies, _BASELINE_PERCENTILE)
         # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
         baseline = baselines[spec.probe.name] = max(baseline, baselines.get(spec.probe.name, 0.0))
-        # A response slower than the window is a failure, regardless of the probe's timeout.
-        criteria = OutageCriteria(spec.probe.every, drill.needed, baseline, spec.probe.window or math.inf)
+        # A response slower than the goal is a failure, regardless of the probe's timeout.
+        criteria = OutageCriteria(
+            spec.probe.every, drill.needed, baseline, spec.probe.goal or spec.probe.window or math.inf
+        )
         delivered = without_tunnel_failures(spec, requests)
         detected = find_outages([request for request in delivered if request.at > since], criteria, skipped)
         findings += check_adjacent_tunnel_failures(spec, requests, detected)
         path = grouped.begin.paths.get(spec.probe.name) or direct_path(spec.probe)
         failed = [request for request in delivered if not request.ok]
         detected = [outage.replace(parts=causes.break_down(outage, spec.probe, path, failed)) for outage in detected]
-        series = summarize_series(spec, requests, detected, skipped)
+        series = summarize_series(spec, requests, detected, skipped).replace(redundancy=path.redundancy)
         if history.first_sent is None:  # windows limit the outage that a fault causes
-            series = series.replace(window=None, beyond=None)
+            series = series.replace(window=None, goal=None, beyond=None)
         results.append(series)
         findings += check_window(spec.name, series)
     return results, findings
@@ -167,3 +177,9 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory
 def _health_checks_start(grouped: GroupedEntries, reverted: float) -> float:
     """Return when the health checks started. They wait for a concurrent backup to finish."""
     return max([reverted, *(event.at for event in grouped.events if event.type == BACKUP_ENDED)])
+
+
+def _check_leftovers(grouped: GroupedEntries) -> Iterator[Finding]:
+    for event in grouped.events:
+        if event.type == LEFT_BEHIND:
+            yield (exceeded if event.details["severity"] == Severity.ERROR else note)(event.details["message"])

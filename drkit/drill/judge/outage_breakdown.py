@@ -6,8 +6,11 @@ it depends on:
 
 - a load balancer's check waits for nothing;
 - endpoints are removed, and pods rescheduled, after the loss was detected;
-- a promotion follows the operator's decision; a database's endpoints and its waiting commits follow the promotion;
+- a promotion follows the operator's decision and the wait for the Lease;
+- a database's endpoints and its waiting commits follow the promotion;
 - if the fault was reverted after all of these, no failover took place.
+
+An outage that starts as soon as the returned node receives requests is attributed to that return.
 
 A short time from there to the first success is reconnection. All other time is "not explained", with the errors.
 """
@@ -31,11 +34,13 @@ from drkit.drill.verdict import (
     BALANCER,
     DETECTION,
     ENDPOINTS,
+    LEASE,
     OTHER,
     PROMOTION,
     RECONNECTION,
     REPLICATION,
     RESCHEDULING,
+    RETURN,
     Outage,
     OutagePart,
 )
@@ -50,6 +55,8 @@ _SAMPLING_ERROR_SECONDS = 3.0
 """How far the sampled start and end of a wait may be off."""
 _ERROR_LOOKBACK_SECONDS = 5.0
 """The errors of this many seconds before an event must fit it."""
+_RETURN_SECONDS = 3.0
+"""How long a new endpoint may take to receive its first request."""
 _RECONNECT_SECONDS, _POOLED_RECONNECT_SECONDS = 15.0, 32.0
 """The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
 
@@ -73,11 +80,13 @@ class OutageCauses:
         detections: nodes and pods that became not ready, and the resulting taints.
         failovers: the operator's decisions to change the primary.
         ends: events by the name of the outage part that they end.
+        returns: the endpoints and load balancer targets that a targeted node got back after the revert.
     """
 
     detections: Sequence[TimedEvent]
     failovers: Sequence[TimedEvent]
     ends: dict[str, Sequence[TimedEvent]]
+    returns: Sequence[TimedEvent]
     faults: FaultHistory
 
     def break_down(
@@ -117,6 +126,8 @@ class _CauseSearch:
             yield OTHER, self.end, f"the outage did not end{self._errors_suffix}"
         elif reconnects:
             yield RECONNECTION, self.end, "until requests succeeded consistently"
+        elif timed is None and (returned := self._early_traffic()):
+            yield RETURN, self.end, f"it started after {returned.description}{self._errors_suffix}"
         else:
             yield OTHER, self.end, f"no observed event explains the recovery{self._errors_suffix}"
 
@@ -124,8 +135,16 @@ class _CauseSearch:
     def _errors_suffix(self) -> str:
         return f"; errors: {self.outage.top_errors}" if self.outage.top_errors else ""
 
+    def _early_traffic(self) -> TimedEvent | None:
+        """Return the event that sent requests to the returned node just before the first failure."""
+        begin = self.outage.first_failure
+        if not errors_fit_cause(self._errors(begin, self.end), RETURN):
+            return None
+        events = reversed(self._on_path(self.events.returns))
+        return next((timed for timed in events if -_WATCH_LAG_SECONDS <= begin - timed.at <= _RETURN_SECONDS), None)
+
     def _candidates(self) -> Iterator[tuple[str, TimedEvent]]:
-        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
+        for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION, LEASE):
             slack = _STATUS_LAG_SECONDS if name == PROMOTION and self.kind in SQL_KINDS else _WATCH_LAG_SECONDS
             if timed := self._latest(name, self.end + slack):
                 yield name, timed
@@ -150,13 +169,15 @@ class _CauseSearch:
             yield from self._steps_until(PROMOTION, promoted)
         elif name != BALANCER:
             yield self._detection_step(name, timed.at)
+        if name == PROMOTION and (acquired := self._latest(LEASE, timed.at + _STATUS_LAG_SECONDS)):
+            yield LEASE, min(acquired.at, timed.at), acquired.description
         yield name, timed.at, timed.description
 
     def _detection_step(self, name: str, at: float) -> _Step:
         # The loss may be detected before the first request fails.
         sent = self.events.faults.last_sent_before(self.outage.first_failure)
         since = self.outage.first_failure if sent is None else sent
-        decisions = self._on_path(self.events.failovers)[::-1] if name == PROMOTION else []
+        decisions = self._on_path(self.events.failovers)[::-1] if name in {PROMOTION, LEASE} else []
         for timed in (*decisions, *self._on_path(self.events.detections)):
             if since <= timed.at <= at:
                 return DETECTION, timed.at, timed.description
@@ -202,9 +223,16 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
             RESCHEDULING: find_rescheduled_pods(drill, events, faults),
             PROMOTION: find_promotions(events, faults),
             REPLICATION: waits_on_primaries(events),
+            LEASE: [timed for timed in events if timed.kind == record.LEASE_ACQUIRED],
         },
+        returns=[timed for timed in events if _is_return(timed, targets, faults)],
         faults=faults,
     )
+
+
+def _is_return(timed: TimedEvent, targets: AbstractSet[str], faults: FaultHistory) -> bool:
+    nodes = {record.ENDPOINT_ADDED: timed.node, record.TARGET_HEALTHY: timed.event.subject.rpartition(":")[0]}
+    return nodes.get(timed.kind) in targets and any(at < timed.at for at in faults.revert_starts)
 
 
 def _was_targeted(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
@@ -235,11 +263,11 @@ def is_on_path(timed: TimedEvent, path: RequestPath) -> bool:
     """Return whether an event concerns a component that the probe's requests depend on."""
     subject = timed.event.subject
     match timed.kind:
-        case record.TARGET_UNHEALTHY:
+        case record.TARGET_UNHEALTHY | record.TARGET_HEALTHY:
             return subject.rpartition(":")[2] in path.ports
-        case record.ENDPOINT_REMOVED:
+        case record.ENDPOINT_REMOVED | record.ENDPOINT_ADDED:
             return Ref.parse(subject) in path.services
-        case record.NEW_PRIMARY | record.FAILING_OVER | record.WAIT_ENDED:
+        case record.NEW_PRIMARY | record.FAILING_OVER | record.WAIT_ENDED | record.LEASE_ACQUIRED:
             return Ref.parse(subject) in path.databases
         case record.NODE_NOT_READY | record.NODE_TAINTED:
             return True

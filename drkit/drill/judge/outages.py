@@ -208,6 +208,7 @@ def summarize_series(
         session=spec.session,
         every=probe.every,
         window=probe.window,
+        goal=probe.goal,
         sent=len(requests),
         failed=sum(request.outcome == FAILED for request in requests),
         unknown=sum(request.outcome == UNKNOWN for request in requests),

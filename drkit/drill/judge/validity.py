@@ -14,8 +14,8 @@ from drkit.drill.judge.entries import GroupedEntries, SentRequest, UnsentRequest
 from drkit.drill.judge.event_times import FaultHistory
 from drkit.drill.judge.outages import LATE_SECONDS, ExpectedSeries, percentile
 from drkit.drill.record import BEFORE, DONE, SteadyStateCheck
-from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED, Drill
-from drkit.drill.verdict import Outage, format_count, format_seconds, invalid, note
+from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED, Drill, series_name
+from drkit.drill.verdict import Outage, ProbeSeries, format_count, format_seconds, invalid, note
 
 _MAX_LISTED_PROBLEMS = 3
 _CPU_BUDGET_CORES = 0.5
@@ -124,8 +124,6 @@ def validate_series(
     elif spec.is_judged:
         yield from _check_steady_state(spec, requests, times)
         yield from _check_resolution(spec)
-    if spec.is_judged or spec.probe.kind == CONTROL:
-        yield from _check_lateness(spec, [*requests, *skipped])
     yield from _note_skipped(spec, requests, skipped)
     yield from check_tunnel_failures(spec, requests, times.steady_since)
 
@@ -164,23 +162,58 @@ def _check_resolution(spec: ExpectedSeries) -> Iterator[Finding]:
         )
 
 
-def _check_lateness(spec: ExpectedSeries, requests: Sequence[SentRequest | UnsentRequest]) -> Iterator[Finding]:
-    late = sorted(request.lateness for request in requests)
-    p99, worst = percentile(late, 0.99), late[-1]
-    if p99 >= LATE_SECONDS:
-        yield invalid(
-            f"the prober was late: 1 % of the requests of {spec.name} were sent {1000 * p99:.1f} ms late or more,"
-            f" the limit is {1000 * LATE_SECONDS:.0f} ms"
-        )
-    elif worst > max(spec.probe.window or 0.0, spec.probe.every) and spec.is_judged:
-        # An outage of the same length would have gone unnoticed.
-        yield invalid(
-            f"the prober starved: a request of {spec.name} was {format_seconds(worst)} late, more than its window"
-        )
-    elif worst > spec.probe.every:
-        yield note(
-            f"a request of {spec.name} was {format_seconds(worst)} late: a shorter outage could have been missed"
-        )
+def check_lateness(results: Sequence[ProbeSeries], grouped: GroupedEntries) -> Iterator[Finding]:
+    """Yield a finding for each series with late requests. It voids the run only if it could change the outcome."""
+    delays = [_SendDelays.of(series, grouped) for series in results]
+    is_decided = any(delay.certainly_exceeded for delay in delays)
+    for delay in delays:
+        series = delay.series
+        name = series_name(series.probe, session=series.session)
+        message = f"the prober was late: requests of {name} were sent up to {format_seconds(delay.worst)} late"
+        if delay.possibly_exceeded and not is_decided:
+            yield invalid(f"{message}, enough to change the verdict")
+        elif delay.worst > series.every:
+            yield note(f"{message}: a shorter outage could have been missed")
+
+
+@dataclass(frozen=True)
+class _SendDelays:
+    """The requests of a series that were not sent on schedule."""
+
+    series: ProbeSeries
+    late: Sequence[SentRequest | UnsentRequest]
+
+    @classmethod
+    def of(cls, series: ProbeSeries, grouped: GroupedEntries) -> _SendDelays:
+        key = series.probe, series.session
+        requests: list[SentRequest | UnsentRequest] = [*grouped.requests.get(key, ()), *grouped.skipped.get(key, ())]
+        return cls(series, [request for request in requests if request.lateness >= LATE_SECONDS])
+
+    @property
+    def worst(self) -> float:
+        return max((request.lateness for request in self.late), default=0.0)
+
+    @property
+    def certainly_exceeded(self) -> bool:
+        return any(excess > error for excess, error in self._excesses())
+
+    @property
+    def possibly_exceeded(self) -> bool:
+        window = self.series.window
+        hides_outage = window is not None and self.worst > max(window, self.series.every)
+        return hides_outage or any(excess > -error for excess, error in self._excesses())
+
+    def _excesses(self) -> Iterator[tuple[float, float]]:
+        """Yield by how much each outage exceeded the window, and how far late requests may have moved its edges."""
+        if self.series.window is not None:
+            for outage in self.series.outages:
+                error = self._delay_at(outage.first_failure) + self._delay_at(outage.first_failure + outage.seconds)
+                yield outage.observed_seconds - self.series.window, error
+
+    def _delay_at(self, edge: float) -> float:
+        margin = 2 * self.series.every
+        near = (request for request in self.late if -margin <= edge - request.due <= request.lateness + margin)
+        return max((request.lateness for request in near), default=0.0)
 
 
 def _note_skipped(

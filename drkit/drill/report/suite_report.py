@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 from pydantic import computed_field
@@ -10,8 +11,12 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import format_duration, format_table, printable
 from drkit.common.values import Value
 from drkit.drill.report.verdict_text import NO_VALUE, verdict_headline
-from drkit.drill.resolved_scenario import Drill
+from drkit.drill.resolved_scenario import Drill, drill_name
 from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, Verdict
+
+NIGHTLY, CLAIMS = "nightly", "claims"
+"""The suite that never alarms on a goal, and the one that always does."""
+SKIPPED, REFUSED, FAILED = "skipped", "refused", "failed"
 
 
 class SkippedScenario(Value):
@@ -19,6 +24,8 @@ class SkippedScenario(Value):
 
     scenario: str
     reason: str
+    state: str = REFUSED
+    """``skipped`` if it does not apply or is not allowed, ``refused`` by a safety check, or ``failed`` while it ran."""
 
 
 class SuiteResult(Value):
@@ -33,28 +40,34 @@ class SuiteResult(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def outcome(self) -> str:
-        """The worst outcome. An empty suite is invalid."""
-        outcomes = [verdict.outcome for verdict in self.verdicts] + [INVALID] * len(self.not_run)
-        return max(outcomes, key=OUTCOMES.index, default=INVALID)
+        """The worst outcome. A night that measured something is not spoiled by a drill that proved nothing."""
+        outcomes = [verdict.outcome for verdict in self.verdicts if verdict.outcome != INVALID or verdict.harmed]
+        states = {entry.state for entry in self.not_run}
+        has_gaps = len(outcomes) < len(self.verdicts) or REFUSED in states
+        if FAILED in states or (has_gaps and not (self.suite == NIGHTLY and outcomes)):
+            outcomes.append(INVALID)
+        return max(outcomes, key=OUTCOMES.index, default=SKIPPED if states else INVALID)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def exit_code(self) -> int:
-        return EXIT_CODES[self.outcome]
+        return 0 if self.outcome == SKIPPED else EXIT_CODES[self.outcome]
 
 
 def render_suite(suite: SuiteResult) -> list[str]:
     """Return the lines that summarize a suite, starting with the overall outcome."""
     rows = [
         [
-            printable(verdict.scenario),
+            printable(verdict.name),
             verdict.outcome,
             format_duration(verdict.ended),
             verdict_headline(verdict).partition(": ")[2],
         ]
         for verdict in suite.verdicts
     ]
-    rows += [[printable(skipped.scenario), "not run", NO_VALUE, printable(skipped.reason)] for skipped in suite.not_run]
+    rows += [
+        [printable(skipped.scenario), skipped.state, NO_VALUE, printable(skipped.reason)] for skipped in suite.not_run
+    ]
     return [_suite_headline(suite), "", *format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
 
 
@@ -62,7 +75,11 @@ def _suite_headline(suite: SuiteResult) -> str:
     counts = [
         (outcome, sum(verdict.outcome == outcome for verdict in suite.verdicts)) for outcome in reversed(OUTCOMES)
     ]
-    tallies = [f"{count} {outcome}" for outcome, count in [*counts, ("not run", len(suite.not_run))] if count]
+    tallies = [
+        f"{count} {outcome}"
+        for outcome, count in [*counts, *Counter(entry.state for entry in suite.not_run).items()]
+        if count
+    ]
     drills = len(suite.verdicts) + len(suite.not_run)
     size = f"{drills} {'drill' if drills == 1 else 'drills'}"
     return printable(f"{suite.outcome}: suite {suite.suite}, {size}{': ' if tallies else ''}{', '.join(tallies)}")
@@ -125,7 +142,7 @@ def _plan_lines(plan: DrillPreview) -> list[str]:
     ]
     steady, settle = format_duration(drill.steady_seconds), format_duration(drill.settle_seconds)
     return [
-        f"{drill.scenario}: {drill.title}",
+        f"{drill_name(drill.scenario, drill.database)}: {drill.title}",
         f"steady state for {steady} first; up to {settle} to recover",
         "",
         *format_table(["FAULT", "TARGET", "AFTER", "DURATION", "STATUS"], faults),

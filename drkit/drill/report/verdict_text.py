@@ -8,7 +8,15 @@ from dataclasses import KW_ONLY, dataclass
 
 from drkit.common.text_format import first_lines, format_table, printable
 from drkit.drill.record import ClusterEvent
-from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, series_name
+from drkit.drill.resolved_scenario import (
+    HTTP,
+    NO_FAILOVER,
+    NOTHING_LOST,
+    ONE_PRIMARY,
+    PATCHES_KEPT,
+    SQL_WRITE,
+    series_name,
+)
 from drkit.drill.verdict import (
     EXCEEDED,
     INVALID,
@@ -22,7 +30,6 @@ from drkit.drill.verdict import (
     WriteSummary,
 )
 
-_SUMMARY_REMARKS = 3
 _INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit runbook drill-refused-or-invalid"
 _PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
@@ -34,32 +41,52 @@ _MAX_LISTED_RANGES = 5
 
 
 def render_verdict_summary(verdict: Verdict) -> list[str]:
-    """Return a report for one screen: the verdict, each probe's outage against its window, and the main cause."""
-    remarks = [f"because {printable(reason)}" for reason in _more_reasons(verdict)]
+    """Return a title with the outcome, the three lines of ``impact_lines``, and the next step if there is one."""
+    is_explained = verdict.outcome == EXCEEDED and any(
+        series.kind in {HTTP, SQL_WRITE} and (series.beyond or 0.0) > 0 for series in verdict.series
+    )
+    title = f"{verdict.outcome}: {verdict.name}"
+    if verdict.outcome != PASSED and (verdict.harmed or not is_explained):
+        title += f": {'; '.join(first_lines(_reasons_by_urgency(verdict), 1))}"
+    lines = [title, *impact_lines(verdict)]
+    if verdict.outcome == INVALID:
+        lines.append(_INVALID_NEXT_STEP)
+    elif verdict.outcome == PASSED and any(series.needs_baseline for series in verdict.series):
+        lines.append("next: record a baseline, so that a longer outage raises an alarm: drkit drill accept")
+    return [printable(line) for line in lines]
+
+
+def _reasons_by_urgency(verdict: Verdict) -> list[str]:
+    """Put outages last, because the three lines show them."""
+    outages = tuple(f"{series_label(series)} was down" for series in verdict.series)
+    return sorted(verdict.reasons, key=lambda reason: reason.startswith(outages))
+
+
+def impact_lines(verdict: Verdict) -> list[str]:
+    """Return what users noticed: pages, writes, and the largest part of the outage with its setting."""
+    if all(fault.sent is None for fault in verdict.faults):
+        return []
     return [
-        verdict_headline(verdict),
-        printable(f"drill {verdict.run} on {verdict.cluster}"),
-        "",
-        *format_table(_PROBE_HEADINGS[:4], [probe_row(series)[:4] for series in verdict.series]),
-        "",
-        *(_main_cause(verdict) if any(fault.sent is not None for fault in verdict.faults) else ()),
-        *first_lines([*remarks, *_note_lines(verdict.notes)], _SUMMARY_REMARKS),
-        *([_INVALID_NEXT_STEP] if verdict.outcome == INVALID else []),
+        f"pages:  {_describe_kind(verdict, HTTP)}",
+        f"writes: {'; '.join([_describe_kind(verdict, SQL_WRITE), *_summarize_writes(verdict.ledgers)])}",
+        f"cause:  {verdict.cause or 'no outage'}",
     ]
 
 
-def _main_cause(verdict: Verdict) -> Iterator[str]:
-    """Yield the longest part of the outage that did worst against its window."""
-    down = [series for series in verdict.series if series.outages]
-    worst = max(down, key=lambda series: (series.beyond is not None, series.beyond, series.longest), default=None)
-    if worst is not None and (outage := longest_outage(worst)):
-        part = max(outage.parts, key=lambda part: part.seconds, default=None)
-        cause = (
-            "not explained"
-            if part is None
-            else f"{part.name}, {part.seconds:.1f} s: {part.evidence}".removesuffix(": ")
-        )
-        yield printable(f"main cause for {series_label(worst)}: {cause}")
+def _describe_kind(verdict: Verdict, kind: str) -> str:
+    candidates = [series for series in verdict.series if series.kind == kind]
+    if not candidates:
+        return "not probed"
+    worst = max(candidates, key=lambda series: (max(series.beyond or 0.0, 0.0), series.longest))
+    text = "no outage"
+    if outage := longest_outage(worst):
+        text = f"down for {outage.seconds:.1f} s{_ongoing_suffix(outage)}"
+        if len({series.probe for series in candidates}) > 1:
+            text = f"{worst.probe.removeprefix('page/')} {text}"
+    limits = [] if worst.window is None else [f"allowed {format_window(worst.window)}"]
+    if worst.goal not in {None, worst.window}:
+        limits.append(f"goal {format_window(worst.goal)}")
+    return f"{text} ({', '.join(limits)})" if limits else text
 
 
 def render_verdict(verdict: Verdict) -> list[str]:
@@ -264,7 +291,7 @@ def verdict_headline(verdict: Verdict) -> str:
 def _summarize_passed(verdict: Verdict) -> str:
     judged = [series for series in verdict.series if series.beyond is not None]
     if not judged:
-        return "no probe has a window"
+        return "no baseline yet" if any(series.needs_baseline for series in verdict.series) else "no probe has a window"
     closest = max(judged, key=lambda series: series.beyond or 0.0)
     summary = "no outage"
     if outage := longest_outage(closest):
@@ -289,10 +316,7 @@ def _summarize_exceeded(verdict: Verdict) -> str:
     summary = f"{series_label(first)} was down for {format_outage(longest_outage(first))}"
     if first.window is not None and first.longest > first.window:
         summary += f", {first.beyond:.1f} s more than its window of {format_window(first.window)}"
-    others = ", ".join(
-        f"{series_label(series)} {format_margin(series).removeprefix('exceeded ')}" for series in worst[1:]
-    )
-    return "; ".join((summary, *([f"also {others}"] if others else []), *_summarize_writes(verdict.ledgers)))
+    return "; ".join((summary, *_summarize_writes(verdict.ledgers)))
 
 
 def _summarize_lost(verdict: Verdict) -> str:
@@ -387,7 +411,13 @@ def _patches_requirement(verdict: Verdict) -> DrillRequirement:
     )
 
 
+def _no_failover_requirement(verdict: Verdict) -> DrillRequirement:
+    reactions = [reason for reason in verdict.reasons if reason.startswith(NO_FAILOVER)]
+    return DrillRequirement(NO_FAILOVER, met=not reactions, evidence="; ".join(reactions) or "none was observed")
+
+
 _INVARIANTS = {
+    NO_FAILOVER: _no_failover_requirement,
     NOTHING_LOST: _no_loss_requirement,
     ONE_PRIMARY: _single_primary_requirement,
     PATCHES_KEPT: _patches_requirement,

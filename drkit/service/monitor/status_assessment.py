@@ -295,6 +295,8 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
         elif drill.outcome in {EXCEEDED, INVALID}:
             outcome = "exceeded its window" if drill.outcome == EXCEEDED else "was invalid"
             yield _note(f"drill/{drill.scenario}", text + outcome, hint)
+    if any(drill.needs_baseline for drill in facts.drills):
+        yield _note("drills", "the last drills had no baseline to be compared with", "drkit drill accept")
     for restore in facts.restores:
         if restore.unrestored:
             text = f"the last restore to {restore.target} ({format_timestamp(restore.started)}) was partial"

@@ -113,6 +113,8 @@ class DrillFacts:
     lost_writes: int
     windows: dict[str, float]
     outages: dict[str, float]
+    _: KW_ONLY
+    needs_baseline: bool = False
 
     @classmethod
     def of(cls, verdict: Verdict) -> Self:
@@ -124,7 +126,17 @@ class DrillFacts:
                 windows[series.probe] = series.window
                 outages[series.probe] = max(outages.get(series.probe, 0.0), series.longest)
         lost = sum(len(ledger.lost) for ledger in verdict.ledgers)
-        return cls(verdict.scenario, verdict.outcome, verdict.started, verdict.run, lost, windows, outages)
+        needs_baseline = any(series.needs_baseline for series in verdict.series)
+        return cls(
+            verdict.scenario,
+            verdict.outcome,
+            verdict.started,
+            verdict.run,
+            lost,
+            windows,
+            outages,
+            needs_baseline=needs_baseline,
+        )
 
 
 @dataclass(frozen=True)

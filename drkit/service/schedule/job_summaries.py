@@ -11,6 +11,7 @@ from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common.errors import EXIT_CODES
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import printable
+from drkit.drill.report.suite_report import SKIPPED
 from drkit.drill.verdict import PASSED
 from drkit.service.monitor import job_events
 from drkit.vault.points.descriptor import OK
@@ -122,10 +123,15 @@ def _summarize_check(document: Mapping[str, Any]) -> str:
 def _summarize_drills(document: Mapping[str, Any]) -> str:
     failures = [
         ": ".join((f"{drill['scenario']} {drill['outcome']}", *drill.get("reasons", ())[:1]))
+        + (f", mostly {drill['cause']}" if drill.get("cause") else "")
         for drill in document["verdicts"]
         if drill["outcome"] != PASSED
     ]
-    failures += [f"{drill['scenario']} not run: {drill['reason']}" for drill in document["not_run"]]
+    failures += [
+        f"{drill['scenario']} not run: {drill['reason']}"
+        for drill in document["not_run"]
+        if drill.get("state") != SKIPPED
+    ]
     drills = len(document["verdicts"]) + len(document["not_run"])
     text = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
     return f"{text}; {'; '.join(failures)}" if failures else text

@@ -140,7 +140,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         yield make_job(VERIFY, schedule.verify, vaults, "verify", *common)
     if schedule.verify_deep is not None:
         yield make_job(VERIFY_DEEP, schedule.verify_deep, vaults, "verify", "--deep", *common)
-    if schedule.harden is not None and config.patches:
+    if schedule.harden is not None and (config.patches or config.failover):
         plan = ("--plan",) if schedule.harden.plan else ()
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):

@@ -39,7 +39,9 @@ def generate_unit(config: Config, file: Path) -> str:
         getpass.getuser(), command, state.state_dir(), state.cache_dir(), writable_paths(config)
     )
     on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    return render_unit(config.cluster.name, installation, on_servers=on_servers)
+    return render_unit(
+        config.cluster.name, installation, on_servers=on_servers, drills=config.schedule.drills is not None
+    )
 
 
 def writable_paths(config: Config) -> tuple[Path, ...]:
@@ -49,7 +51,7 @@ def writable_paths(config: Config) -> tuple[Path, ...]:
     return tuple(dict.fromkeys(path if path.is_dir() else path.parent for path in paths))
 
 
-def render_unit(cluster: str, installation: Installation, *, on_servers: bool) -> str:
+def render_unit(cluster: str, installation: Installation, *, on_servers: bool, drills: bool = False) -> str:
     """Return the systemd unit file.
 
     The service is sandboxed (systemd.exec(5)): it can write only drkit's directories and cannot gain privileges. It
@@ -57,6 +59,7 @@ def render_unit(cluster: str, installation: Installation, *, on_servers: bool) -
 
     Args:
         on_servers: whether this machine may be a k3s server, which writes etcd snapshots locally.
+        drills: whether to allow the lowest real-time priority, with which probes are sent on time.
     """
     paths = [
         _quote(str(path)) for path in dict.fromkeys((installation.state, installation.cache, *installation.writable))
@@ -107,7 +110,7 @@ ProtectKernelTunables=yes
 LockPersonality=yes
 RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
 RestrictNamespaces=yes
-RestrictRealtime=yes
+{"LimitRTPRIO=1" if drills else "RestrictRealtime=yes"}
 RestrictSUIDSGID=yes
 SystemCallArchitectures=native
 SystemCallFilter=@system-service

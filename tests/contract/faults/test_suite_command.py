@@ -40,11 +40,11 @@ def config(tmp_path: Path, kube: MemoryApi) -> Path:
     return path
 
 
-def test_suite_without_runnable_scenario_is_invalid_and_releases_lease(config: Path, kube: MemoryApi) -> None:
+def test_suite_without_runnable_scenario_is_skipped_and_releases_lease(config: Path, kube: MemoryApi) -> None:
     result = CliRunner().invoke(app, ["drill", "run", "--suite", "nightly", "--config", str(config), "--json"])
-    assert result.exit_code == INVALID, result.output
+    assert result.exit_code == 0, result.output
     total = json.loads(result.stdout)
-    assert (total["suite"], total["outcome"], total["verdicts"]) == ("nightly", "invalid", [])
+    assert (total["suite"], total["outcome"], total["verdicts"]) == ("nightly", "skipped", [])
     assert [entry["scenario"] for entry in total["not_run"]] == [entry.name for entry, _ in load_suite("nightly", None)]
     assert all(entry["reason"] and "\n" not in entry["reason"] for entry in total["not_run"])
     assert not any(entry["reason"].startswith(entry["scenario"]) for entry in total["not_run"])

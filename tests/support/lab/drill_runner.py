@@ -6,6 +6,12 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.cluster.kube.transport import BULK_LIMITS
+from drkit.cluster.views.cluster_view import ClusterView
+from drkit.drill.cluster_health import HEALTH_VIEWS
+from drkit.drill.pod_spread import read_spread, restore_spread
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until
@@ -14,6 +20,14 @@ PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
 _SETTLED_SECONDS = 300.0
 
 Lab = dict[str, Any]
+
+
+def spread_pods(config: Path) -> None:
+    """Move pods that an earlier test has left on one node, because a drill would be refused."""
+    api = connect(load_kubeconfig(config.with_name("kubeconfig")), BULK_LIMITS)
+    cluster = ClusterView().read(api, HEALTH_VIEWS)
+    workers = [node.name for node in cluster.nodes if node.accepts_workloads][:2]
+    restore_spread(api, {name: workers for name, nodes in read_spread(cluster).items() if len(set(nodes)) == 1})
 
 
 class DrillRunner:
@@ -82,6 +96,7 @@ class DrillRunner:
 
     def wait_until_healthy(self) -> None:
         until(self.is_healthy, _SETTLED_SECONDS, every=3.0)  # each check takes 0.5 s of CPU time
+        spread_pods(Path(self.lab["config"]))
 
     def remove_scenarios(self) -> None:
         for path in self.chaos.glob("*.yaml"):

@@ -51,11 +51,11 @@ def _remove_end_entry(path: Path) -> None:
 @pytest.mark.parametrize(
     ("make", "damage", "status", "message"),
     [
-        (_sample_drill, lambda _: None, 0, "passed: every window met"),
-        (lambda: _sample_drill(3.0), lambda _: None, 20, "exceeded: page was down for 3.0 ± 0.5 s, 1.0 s more"),
-        (lambda: _lose_writes(_sample_drill()), lambda _: None, 21, "lost: 3 of "),
-        (lambda: _lose_writes(_sample_drill(3.0)), _remove_end_entry, 21, "lost: 3 of "),
-        (lambda: _sample_drill(3.0), _remove_end_entry, 22, "invalid: the record was truncated"),
+        (_sample_drill, lambda _: None, 0, "passed: worker-down\npages:  down for 1.0 s"),
+        (lambda: _sample_drill(3.0), lambda _: None, 20, "exceeded: worker-down\npages:  down for 3.0 s"),
+        (lambda: _lose_writes(_sample_drill()), lambda _: None, 21, "lost: worker-down: 3 of "),
+        (lambda: _lose_writes(_sample_drill(3.0)), _remove_end_entry, 21, "lost: worker-down: 3 of "),
+        (lambda: _sample_drill(3.0), _remove_end_entry, 22, "invalid: worker-down: the record was truncated"),
     ],
     ids=["passed", "exceeded", "lost", "lost and invalid", "invalid"],
 )
@@ -65,7 +65,7 @@ def test_exit_code_and_reports_match_verdict(
     path = make().write(tmp_path / f"{RUN}.jsonl")
     damage(path)
     code, output = _run_command("report", str(path))
-    assert (code, message in output.splitlines()[0]) == (status, True), output
+    assert (code, output.startswith(message)) == (status, True), output
     json_code, document = _run_command("report", str(path), "--json")
     parsed = json.loads(document)
     assert (json_code, parsed["exit_code"]) == (status, status)

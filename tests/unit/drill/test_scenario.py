@@ -16,7 +16,15 @@ from ruamel.yaml import YAML
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill import scenario_files
-from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, PROBE_KINDS, PROMOTED, RESCHEDULED
+from drkit.drill.resolved_scenario import (
+    NO_FAILOVER,
+    NOTHING_LOST,
+    ONE_PRIMARY,
+    PATCHES_KEPT,
+    PROBE_KINDS,
+    PROMOTED,
+    RESCHEDULED,
+)
 from drkit.drill.scenario_files import (
     bundled_dir,
     find_scenario,
@@ -187,7 +195,12 @@ def test_arbitrary_content_gives_configuration_error_with_position(written: dict
 def test_schema_covers_all_probes_faults_expectations_and_invariants() -> None:
     fields = Scenario.model_fields
     assert get_args(get_args(fields["expect"].annotation)[0]) == (PROMOTED, RESCHEDULED)
-    assert get_args(get_args(fields["invariants"].annotation)[0]) == (NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT)
+    assert get_args(get_args(fields["invariants"].annotation)[0]) == (
+        NOTHING_LOST,
+        ONE_PRIMARY,
+        PATCHES_KEPT,
+        NO_FAILOVER,
+    )
     shape = scenario_files.json_schema()
     assert set(shape["properties"]["probes"]["items"]["discriminator"]["mapping"]) == set(PROBE_KINDS)
     assert set(shape["properties"]["faults"]["items"]["discriminator"]["mapping"]) == set(FAULT_KINDS) == set(FAULTS)

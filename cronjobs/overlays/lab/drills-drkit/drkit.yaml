@@ -26,6 +26,7 @@ drills:
   k3s_binary: null
   provider: null
   watchdog: null
+  windows: {}
 health: []
 notify:
   urls:

@@ -60,6 +60,6 @@ def test_request_neither_sent_nor_skipped_invalidates_run() -> None:
 
 
 def test_late_skip_counts_as_prober_lateness() -> None:
-    verdict = judge_record(_busy_session_entries(delay=0.02))
+    verdict = judge_record(_busy_session_entries(delay=16))
     assert verdict.outcome == INVALID
-    assert has_reason(verdict, "the prober was late: 1 % of the requests of page (session) were sent 20.0 ms late")
+    assert has_reason(verdict, "the prober was late: requests of page (session) were sent up to 16 s late")

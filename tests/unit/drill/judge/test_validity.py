@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.judge.outages import LATE_SECONDS
 from drkit.drill.record import (
     BEFORE,
     BROKEN,
@@ -253,12 +252,19 @@ def test_drill_can_override_control_probe() -> None:
     ]
 
 
-@pytest.mark.parametrize("probe", ["page", CONTROL])
-@pytest.mark.parametrize(("seconds", "outcome"), [(LATE_SECONDS - 0.0001, PASSED), (LATE_SECONDS, INVALID)])
-def test_prober_lateness_at_99th_percentile_invalidates_run(probe: str, seconds: float, outcome: str) -> None:
-    verdict = judge_record(delay_requests(page_drill().entries(), seconds, probe=probe))
+@pytest.mark.parametrize(
+    ("outage", "late", "outcome"),
+    [(5, 0.0101, PASSED), (35, 0.0101, EXCEEDED), (35, 2, EXCEEDED), (14.5, 0.3, INVALID), (15.5, 0.3, INVALID)],
+)
+def test_lateness_voids_only_a_verdict_that_it_could_change(outage: float, late: float, outcome: str) -> None:
+    verdict = judge_record(delay_requests(page_drill(outage).entries(), late))
     assert verdict.outcome == outcome
-    assert has_reason(verdict, f"1 % of the requests of {probe} were sent 10.0 ms late or more") is (outcome == INVALID)
+    assert has_reason(verdict, "enough to change the verdict") is (outcome == INVALID)
+
+
+def test_lateness_of_one_probe_does_not_void_the_clear_result_of_another() -> None:
+    entries = page_drill(14.5).probe("other", "http", outages=[(0, 35)]).entries()
+    assert judge_record(delay_requests(delay_requests(entries, 0.3), 0.1, probe=CONTROL)).outcome == EXCEEDED
 
 
 def test_lateness_of_probe_without_window_is_ignored() -> None:
@@ -270,7 +276,7 @@ def test_one_percent_of_requests_may_be_late() -> None:
     assert judge_record(delay_requests(entries, 0.05, 10, 20, 30)).notes == ()
     verdict = judge_record(delay_requests(entries, 0.3, 10, 20, 30))
     assert verdict.outcome == PASSED
-    assert has_note(verdict, "a request of page was 0.3 s late")
+    assert has_note(verdict, "requests of page were sent up to 0.3 s late")
 
 
 @pytest.mark.parametrize(("seconds", "outcome"), [(2.0, PASSED), (2.1, INVALID)])
@@ -278,7 +284,7 @@ def test_prober_stall_longer_than_window_invalidates_run(seconds: float, outcome
     """The stall could hide an outage that exceeded the window."""
     verdict = judge_record(delay_requests(page_drill(0, window=2.0, every=0.1).entries(), seconds, 200))
     assert verdict.outcome == outcome
-    assert has_reason(verdict, "the prober starved: a request of page was 2.1 s late") is (outcome == INVALID)
+    assert has_reason(verdict, "requests of page were sent up to 2.1 s late") is (outcome == INVALID)
 
 
 def test_missing_requests_invalidate_run() -> None:
@@ -360,7 +366,10 @@ def test_drill_on_an_unhealthy_cluster_reports_only_that_and_a_next_step() -> No
     entries = edit_entries(page_drill(20).entries(), FaultPhase, lambda _: None)
     verdict = judge_record(_set_initial_steady_state(entries, healthy=False))
     lines = render_verdict_summary(verdict)
-    assert lines[0] == "invalid: the cluster was unhealthy before the drill, so no fault was injected: w2 is down"
+    assert (
+        lines[0]
+        == "invalid: worker-down: the cluster was unhealthy before the drill, so no fault was injected: w2 is down"
+    )
     assert any(series.outages for series in verdict.series)
     assert not any("exceeded" in line or "main cause" in line for line in lines)
     assert lines[-1].endswith("drkit runbook drill-refused-or-invalid")

@@ -115,7 +115,7 @@ def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> No
     (as_json,) = history.store_suite(
         SuiteResult(suite="nightly", verdicts=tuple(verdicts)), verdicts[0].started
     ).reports
-    assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
+    assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 20
 
 
 def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None:

@@ -100,30 +100,29 @@ def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
 )
 def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: str) -> None:
     total = SuiteResult(
-        suite="nightly", verdicts=tuple(example.passed().replace(outcome=outcome) for outcome in outcomes)
+        suite="weekly", verdicts=tuple(example.passed().replace(outcome=outcome) for outcome in outcomes)
     )
     assert total.outcome == worst
     label = "passed" if worst == PASSED else worst
-    assert render_suite(total)[0].startswith(f"{label}: suite nightly, {len(outcomes)} drills")
+    assert render_suite(total)[0].startswith(f"{label}: suite weekly, {len(outcomes)} drills")
 
 
-def test_scenario_that_did_not_run_invalidates_suite() -> None:
-    total = SuiteResult(
-        suite="nightly",
-        verdicts=(example.passed(),),
-        not_run=(SkippedScenario(scenario="disk-full", reason="no verified backup"),),
-    )
-    assert (total.outcome, total.exit_code) == (INVALID, 22)
-    assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "no verified backup"}]
-    assert any(
-        line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"] for line in render_suite(total)
-    )
-
-
-def test_summary_has_every_probe_and_the_main_cause_on_one_screen() -> None:
-    verdict = example.passed()
-    lines = verdict_text.render_verdict_summary(verdict)
-    assert sum(len(line) // 80 + 1 for line in lines) <= 22
-    for series in verdict.series:
-        assert any(line.startswith(series.probe) and len(line) <= 80 for line in lines)
-    assert any(line.startswith("main cause for ") for line in lines)
+@pytest.mark.parametrize(
+    ("suite", "verdicts", "state", "status"),
+    [
+        ("weekly", [example.passed()], "skipped", 0),
+        ("weekly", [example.passed()], "refused", 22),
+        ("nightly", [example.passed(), example.invalid()], "refused", 0),
+        ("nightly", [example.exceeded(), example.invalid()], "skipped", 20),
+        ("nightly", [example.passed(), example.invalid().replace(harmed=True)], "skipped", 22),
+        ("nightly", [example.passed()], "failed", 22),
+        ("nightly", [], "refused", 22),
+        ("nightly", [], "skipped", 0),
+    ],
+)
+def test_which_gaps_fail_a_suite(suite: str, verdicts: list[Verdict], state: str, status: int) -> None:
+    gap = SkippedScenario(scenario="disk-full", reason="why", state=state)
+    total = SuiteResult(suite=suite, verdicts=tuple(verdicts), not_run=(gap,))
+    assert total.exit_code == status
+    assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "why", "state": state}]
+    assert render_suite(total)[-1].split() == ["disk-full", state, "–", "why"]

@@ -1,0 +1,49 @@
+"""The fault ``stall``: k3s and all pods of a node stand still, as under memory pressure or during a live migration.
+
+The node times the stall itself, because a round trip over SSH would be a large share of it.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from drkit.drill.faults.fault import NodeFault
+
+_CGROUPS = r"kubepods|/k3s(-agent)?\.service"
+_LIST_SCRIPT = 'grep -lsE "$2" /proc/[0-9]*/cgroup | cut -d/ -f3 >processes\n'
+_RESUME_SCRIPT = "[ ! -s processes ] || kill -s CONT $(cat processes) 2>/dev/null || true"
+STALL_SCRIPT = f"""
+trap '{_RESUME_SCRIPT}' EXIT
+trap 'exit 1' HUP INT TERM
+kill -s STOP $(cat processes) 2>/dev/null
+sleep "$1" &
+grep -ls '^State:.T' $(sed 's:.*:/proc/&/status:' processes) | wc -l
+wait
+"""
+"""Stops the processes in the file ``processes`` for ``$1`` seconds, and prints how many stood still."""
+
+
+class Stall(NodeFault):
+    """Stops and resumes processes. Options: ``seconds``."""
+
+    required_programs: ClassVar[tuple[str, ...]] = ("grep", "sed")
+    disrupts_ssh: ClassVar[bool] = True
+    """SSH keeps working, but drkit and the probes' tunnels must not be on the node."""
+    reverted_message: ClassVar[str] = "the processes are running"
+    _stopped = 0
+
+    def find_obstacle(self) -> str:
+        shares_cgroup = self.query('grep -E "$1" /proc/self/cgroup; exit 0', _CGROUPS)
+        return "its SSH server runs in a pod, and would be stopped too" if shares_cgroup else ""
+
+    def revert_script(self) -> str:
+        return _RESUME_SCRIPT
+
+    def inject(self) -> str:
+        seconds = f"{self.options['seconds']:g}"
+        count = self.timer.run_guarded(_LIST_SCRIPT + STALL_SCRIPT, seconds, _CGROUPS)
+        self._stopped = int(count) if count.isdecimal() else 0
+        return f"k3s and the pods were stopped for {seconds} s"
+
+    def confirm(self) -> str:
+        return f"{self._stopped} processes stood still" if self._stopped else ""
