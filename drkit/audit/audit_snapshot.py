@@ -71,6 +71,7 @@ class AuditSnapshot(ClusterView):
     Attributes:
         hetzner: the cluster's resources by collection, as the Hetzner API returns them.
         configured_args: the k3s arguments in the files of each server.
+        heartbeat: how often kubelets renew their Lease. ``node-status-update-frequency`` does not change that.
         datastore: the datastore type, such as ``sqlite``; empty if unknown.
         patches: the result of ``drkit harden --plan`` for each declared patch.
         sources: the names of the sources that are backed up.
@@ -84,6 +85,7 @@ class AuditSnapshot(ClusterView):
     hetzner: Mapping[str, Any] = field(default_factory=dict)
     balancer_checks: tuple[BalancerCheck, ...] = ()
     configured_args: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    heartbeat: float = 10
     datastore: str = ""
     etcd: tuple[EtcdUsage, ...] = ()
     certificates: tuple[CertificateInfo, ...] = ()

@@ -72,6 +72,8 @@ def collect_snapshot(site: Site, now: datetime) -> AuditSnapshot:
     if api is None:
         raise ConfigurationError("cannot audit the cluster: cluster.kubeconfig is not set", "set it in drkit.yaml")
     snapshot = AuditSnapshot(taken=now).read(api, [kind for kind in ALL_VIEWS if kind is not SliceView])
+    if config.failover and config.failover.nodes:
+        snapshot = replace(snapshot, heartbeat=config.failover.nodes.heartbeat)
     snapshot = _with_provider(snapshot, config)
     snapshot = with_servers(snapshot, config.cluster)
     snapshot = _with_ingress_certificates(snapshot, api)
@@ -83,7 +85,9 @@ def collect_snapshot(site: Site, now: datetime) -> AuditSnapshot:
 def with_patches(snapshot: AuditSnapshot, api: HttpApi, config: Config) -> AuditSnapshot:
     """Return the snapshot with the state of each declared patch added."""
     try:
-        results = (*check_patches(api, config.patches), *addons.check_addons(config, api)) if config.patches else ()
+        results = (
+            (*check_patches(api, config.all_patches), *addons.check_addons(config, api)) if config.all_patches else ()
+        )
     except DrkitError as error:
         return snapshot.with_unknown([PATCHES], error.message)
     if any(result.state == FORBIDDEN for result in results):

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from drkit.audit.failover.machine_settings import balancer_steps, node_steps, require_configurable, slow_checks
+from drkit.audit.failover.rollout import roll_out
 from drkit.cluster import addons, lease
-from drkit.cluster.declared_patches import PatchResult, apply_declared_patches, check_patches, select_drifted
+from drkit.cluster.declared_patches import (
+    APPLIED,
+    DRIFTED,
+    UNCHANGED,
+    PatchResult,
+    apply_declared_patches,
+    check_patches,
+    select_drifted,
+)
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.views.node_view import NodeView
+from drkit.common.config.failover_section import FailoverConfig
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 
 
 class HardenReport(Value):
@@ -21,9 +36,13 @@ class HardenReport(Value):
     patches: tuple[PatchResult, ...]
 
 
-def harden_cluster(config: Config, reporter: Reporter, *, plan: bool) -> HardenReport:
-    """Apply the declared patches, or with ``plan`` only compare them with the cluster."""
-    results = _reconcile(config, reporter, plan=plan) if config.patches else ()
+def harden_cluster(config: Config, file: Path, reporter: Reporter, *, plan: bool) -> HardenReport:
+    """Apply the declared patches and failover settings, or with ``plan`` only compare them with the cluster."""
+    results = _reconcile(config, reporter, plan=plan) if config.all_patches else ()
+    if config.failover:
+        results += _reconcile_machines(
+            open_target_cluster(config, file, reporter), config.failover, reporter, plan=plan
+        )
     return HardenReport(cluster=config.cluster.name, plan=plan, drifted=len(select_drifted(results)), patches=results)
 
 
@@ -35,10 +54,28 @@ def _reconcile(config: Config, reporter: Reporter, *, plan: bool) -> tuple[Patch
             "set cluster.kubeconfig in drkit.yaml",
         )
     if plan:
-        return (*check_patches(api, config.patches), *addons.check_addons(config, api))
+        return (*check_patches(api, config.all_patches), *addons.check_addons(config, api))
     lease_api = connect_cluster(config.cluster, FAIL_FAST_LIMITS)
     assert lease_api is not None  # noqa: S101 - same configuration as api
     with lease.acquire_lease(lease_api, "harden", on_wait=reporter.note):
         # Make k3s skip its AddOns first, or it could revert the patches.
         skipped = addons.skip_packaged_addons(config, api)
-        return (*apply_declared_patches(api, config.patches), *skipped, *addons.install_owned_addons(config, api))
+        return (*apply_declared_patches(api, config.all_patches), *skipped, *addons.install_owned_addons(config, api))
+
+
+def _reconcile_machines(
+    cluster: DrillCluster, declared: FailoverConfig, reporter: Reporter, *, plan: bool
+) -> tuple[PatchResult, ...]:
+    """Give new and rebuilt nodes and load balancers the settings for a fast failover."""
+    first, last = node_steps(cluster, declared.nodes)
+    steps, number = (
+        [*first, *balancer_steps(cluster, slow_checks(cluster, declared.balancer)), *last],
+        len(cluster.config.all_patches),
+    )
+    if not steps:
+        return (PatchResult(number, "the failover settings of nodes and load balancer", UNCHANGED),)
+    if not plan:
+        require_configurable(cluster, NodeView.read_all(cluster.kube))
+        with lease.acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note):
+            roll_out(cluster, steps, reporter)
+    return tuple(PatchResult(number, step.subject, DRIFTED if plan else APPLIED) for step in steps)

@@ -185,7 +185,7 @@ def _inspect_server(machine: NodeView, cluster: ClusterConfig) -> _ServerInspect
     result = _ServerInspection()
     node = connect_machine(cluster, machine)
     try:
-        result.k3s_args = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
+        result.k3s_args = read_k3s_args(node)
         server = datastore_type.inspect_server(node)
         result.datastore = str(datastore_type.detect_datastore(server))
         tls = f"{server.settings.server_directory}/tls"
@@ -204,6 +204,11 @@ def _fetch_metrics(node: Node, tls_directory: str) -> str:
     if result.status != 0:
         raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
     return result.stdout.decode(errors="replace")
+
+
+def read_k3s_args(server: Node) -> tuple[str, ...]:
+    """Return the audited arguments in a server's files."""
+    return parse_k3s_args(read_matching_files(server, _CONFIG_FILES), k3s.SERVER_UNIT)
 
 
 def parse_k3s_args(files: Mapping[str, bytes], unit: str) -> tuple[str, ...]:

@@ -12,8 +12,6 @@ from drkit.cluster.views.postgres_views import PoolerView
 from drkit.cluster.views.workload_views import DeploymentView, WorkloadView
 from drkit.common.config.time_formats import try_parse_duration
 
-HEARTBEAT_SECONDS: Final = 10
-"""The kubelet renews its lease of 40 s after a quarter of it. ``node-status-update-frequency`` does not change that."""
 _POD_START_SECONDS: Final = 15
 """From a pod's creation until its containers run, with the image cached. A deliberately high estimate."""
 _DEFAULT_EVICTION_SECONDS: Final = 300
@@ -55,7 +53,7 @@ def detection_range(snapshot: AuditSnapshot, grace: float | None = None) -> tupl
     """
     period = monitor_period(snapshot)
     rounded = math.ceil((grace or grace_period(snapshot).seconds) / period) * period
-    return max(0, rounded - HEARTBEAT_SECONDS), rounded + period
+    return max(0, rounded - snapshot.heartbeat), rounded + period
 
 
 def eviction_delay(snapshot: AuditSnapshot, workload: WorkloadView) -> TimingSetting:
@@ -89,10 +87,10 @@ def replacement_seconds(snapshot: AuditSnapshot, owner: WorkloadView | PoolerVie
 
 def _component_argument(snapshot: AuditSnapshot, option: str, name: str) -> TimingSetting | None:
     """Return the highest value among the servers, because any of them may be the leader."""
-    found = []
+    found = {}
     for node in snapshot.nodes:
         for entry in fields.flag_values(snapshot.k3s_args(node), option):
             key, _, value = entry.removeprefix("--").partition("=")
             if key == name and (seconds := try_parse_duration(value)):
-                found.append(TimingSetting(seconds, f"{option} of {node.name}: {name}={value}"))
-    return max(found, key=attrgetter("seconds"), default=None)
+                found[node.name] = TimingSetting(seconds, f"{option} of {node.name}: {name}={value}")  # the last wins
+    return max(found.values(), key=attrgetter("seconds"), default=None)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drkit.cli.common import (
     ConfigOption,
+    ConfirmOption,
     JsonOption,
     exit_codes_help,
     handle_errors,
@@ -16,18 +17,23 @@ from drkit.cli.common import (
     print_lines,
     print_table,
     reporter,
+    require_cluster_name,
     show_json,
     write_report,
 )
 
+if TYPE_CHECKING:
+    from drkit.audit.failover.harden_failover import FailoverRequest
+
 FINDINGS_EXIT_CODE = 23
+_RESTARTS = "this replaces pods and restarts k3s on one node after the other"
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("audit", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16, FINDINGS_EXIT_CODE))(audit)
-    meaning = "Exits with 23 if --plan finds patches to apply, and with 3 if a patch cannot be applied. "
-    app.command("harden", epilog=meaning + exit_codes_help(3, 16, FINDINGS_EXIT_CODE))(harden)
+    meaning = "Exits with 23 if --plan finds changes to apply, and with 3 if one cannot be applied. "
+    app.command("harden", epilog=meaning + exit_codes_help(3, 16, 20, 21, 22, FINDINGS_EXIT_CODE))(harden)
 
 
 @handle_errors
@@ -89,14 +95,89 @@ def harden(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
     plan: Annotated[bool, typer.Option("--plan", help="Show what would change, and change nothing.")] = False,
+    failover: Annotated[
+        str, typer.Option("--failover", metavar="TIME", help="Shorten the outage of a lost node to this, such as 15s.")
+    ] = "",
+    repeat: Annotated[int, typer.Option("--repeat", min=1, help="Runs of each drill, before and after.")] = 1,
+    no_drills: Annotated[bool, typer.Option("--no-drills", help="Change the settings without measuring.")] = False,
+    force: Annotated[
+        list[str] | None, typer.Option("--force", metavar="NAME", help="Override this safety check of the drills.")
+    ] = None,
+    undo: Annotated[bool, typer.Option("--undo", help="Revert all changes of --failover.")] = False,
+    confirm: ConfirmOption = "",
 ) -> None:
-    """Apply the patches in drkit.yaml that the cluster has lost."""
+    """Reapply lost patches, or make failovers faster.
+
+    Without options, apply what drkit.yaml declares and the cluster has lost. With --failover, run drills, change the
+    settings that prolong the outage, and run the drills again.
+    """
+    from drkit.audit.failover.harden_failover import FailoverRequest
+    from drkit.common.config.time_formats import try_parse_duration
+    from drkit.common.errors import UsageError
+
+    if failover and undo:
+        raise UsageError("expected either --failover or --undo")
+    if failover:
+        goal = try_parse_duration(failover)
+        if not goal or goal < 0:
+            raise UsageError(f"invalid --failover {failover!r}", "use a time such as 15s")
+        request = FailoverRequest(goal=goal, runs=0 if no_drills else repeat, plan=plan, forced=force or ())
+        _harden_failover(config_file, request, confirm, as_json=as_json)
+    elif no_drills or force or repeat > 1:
+        raise UsageError("--repeat, --no-drills and --force need --failover")
+    elif undo:
+        _undo_failover(config_file, confirm, plan=plan, as_json=as_json)
+    else:
+        _apply_declared(config_file, plan=plan, as_json=as_json)
+
+
+def _harden_failover(config_file: Path | None, request: FailoverRequest, confirmation: str, *, as_json: bool) -> None:
+    from drkit.audit.failover.failover_report import render_plan, render_result
+    from drkit.audit.failover.harden_failover import harden_failover, open_cluster, preview_failover
+    from drkit.drill.verdict import EXIT_CODES
+
+    with reporter() as progress:
+        report = preview_failover(open_cluster(config_file, progress), request)
+    if not as_json:
+        print("\n".join(render_plan(report)), flush=True)  # a diff must not be wrapped
+    if not request.plan:
+        drills = ", and powers nodes off in drills" if request.runs else ""
+        require_cluster_name(report.cluster, confirmation=confirmation, consequence=_RESTARTS + drills)
+        with reporter() as progress:
+            report = harden_failover(open_cluster(config_file, progress), request, report, progress)
+    if as_json:
+        show_json(report)
+    else:
+        print_lines(render_result(report))
+    raise typer.Exit(FINDINGS_EXIT_CODE if request.plan and report.changes else EXIT_CODES.get(report.outcome or "", 0))
+
+
+def _undo_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
+    from drkit.audit.failover.harden_failover import open_cluster, undo_failover
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.text_format import printable
+
+    if not plan:
+        name = load_config(find_config(config_file)).cluster.name
+        require_cluster_name(name, confirmation=confirmation, consequence=_RESTARTS)
+    with reporter() as progress:
+        result = undo_failover(open_cluster(config_file, progress), progress, plan=plan)
+    if as_json:
+        show_json(result)
+    else:
+        state = "to be reverted" if plan else "reverted"
+        print_lines([printable(f"{subject}: {state}") for subject in result.reverted] or ["nothing to revert"])
+    raise typer.Exit(FINDINGS_EXIT_CODE if plan and result.reverted else 0)
+
+
+def _apply_declared(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
     from drkit.audit.harden import harden_cluster
     from drkit.cluster.declared_patches import format_patch_results
     from drkit.common.config.loader import find_config, load_config
 
+    file = find_config(config_file)
     with reporter() as progress:
-        report = harden_cluster(load_config(find_config(config_file)), progress, plan=plan)
+        report = harden_cluster(load_config(file), file, progress, plan=plan)
     if as_json:
         show_json(report)
     else:

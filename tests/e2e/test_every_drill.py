@@ -22,8 +22,8 @@ THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"
 MAX_ATTEMPTS = 3
 """A drill is invalid if the probes are starved of CPU."""
 
-RUN_UNCHANGED_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down"}
-"""By ``test_drills.py``, and the last one by ``test_guides.py``."""
+RUN_UNCHANGED_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down", "node-stalls"}
+"""By ``test_drills.py``, ``test_guides.py`` and ``test_nightly_drills.py``."""
 SHORT_FAULT = "10s"
 LONGER_FAULTS = {
     "backup-while-failing-over": "30s",

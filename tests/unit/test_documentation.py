@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from bench import drill_table
-from bench.drill_results import load_runs
+from bench import failover
+from drkit.audit.failover.failover_report import FailoverReport
 from drkit.cli.main import app
 from drkit.common.config.loader import parse_config
 from tests.support import ROOT
@@ -82,5 +82,9 @@ def test_entry_pages_stay_short(path: str) -> None:
 
 
 def test_drill_table_shows_the_recorded_results() -> None:
-    """To update it, run ``python -m bench.drill_table``."""
-    assert "\n".join(drill_table.rows(load_runs().values())) in document("docs/drill-results.md").text
+    """To update it, run ``python -m bench.failover``."""
+    page, result = document("docs/drill-results.md").text, ROOT / failover.RESULT
+    if result.exists():
+        assert "\n".join(failover.result_lines(FailoverReport.model_validate_json(result.read_text()))) in page
+    else:
+        assert "have not been measured" in page

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.node_loss_timing import (
-    HEARTBEAT_SECONDS,
     UNREACHABLE_TAINT,
     detection_range,
     eviction_delay,
@@ -49,12 +48,12 @@ def _check_long_grace_period(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 def _check_short_grace_period(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     grace = grace_period(snapshot)
-    minimum = HEARTBEAT_SECONDS + monitor_period(snapshot)
+    minimum = snapshot.heartbeat + monitor_period(snapshot)
     if grace.seconds < minimum:
         yield AuditFinding(
             subject="kube-controller-manager",
             message=f"a node counts as lost after {grace.seconds:g} s, but healthy nodes renew their lease every "
-            f"{HEARTBEAT_SECONDS:g} s: one late renewal marks a node as not ready",
+            f"{snapshot.heartbeat:g} s: one late renewal marks a node as not ready",
             fix=Fix(
                 f"set a grace period of more than {minimum:g} s",
                 {"kube-controller-manager-arg": ["node-monitor-grace-period=20s"]},
@@ -73,19 +72,20 @@ def _check_late_eviction(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
                 subject=workload.subject,
                 message=f"its pods stay on a lost node {duration} ({origin})",
                 fix=pod_fix(
-                    workload, "tolerate a lost node for ten seconds", {"tolerations": _short_tolerations(workload)}
+                    workload, "tolerate a lost node for ten seconds", {"tolerations": short_tolerations(workload, 10)}
                 ),
                 seconds=None if lasting else seconds,
             )
 
 
-def _short_tolerations(workload: WorkloadView) -> list[Any]:
-    """Return the workload's tolerations, with ten seconds for a lost node at the front.
+def short_tolerations(workload: WorkloadView | PoolerView, seconds: int) -> list[Any]:
+    """Return the workload's tolerations, with these seconds for a lost node at the front.
 
     A patch replaces the entire list, and the first matching toleration applies.
     """
     short = [
-        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 10} for key in _NODE_LOSS_TAINTS
+        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}
+        for key in _NODE_LOSS_TAINTS
     ]
     return short + [
         toleration

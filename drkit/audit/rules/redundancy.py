@@ -78,7 +78,9 @@ def _make_single_replica_check(
 ) -> Callable[[AuditSnapshot], Iterator[AuditFinding]]:
     def check(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
         for workload in _scalable_workloads(snapshot):
-            if _role(workload) == role and workload.replicas == 1:
+            # Without the only server there is no API, so a second operator could do nothing.
+            shares_fate = role == "operator" and snapshot.nodes_of(workload) == [node.name for node in snapshot.servers]
+            if _role(workload) == role and workload.replicas == 1 and not (shares_fate and snapshot.agents):
                 fix = pod_fix(
                     workload,
                     f"run {replicas} replicas on different nodes",
@@ -242,13 +244,13 @@ def _check_dns_on_only_server(snapshot: AuditSnapshot) -> Iterator[AuditFinding]
                 fix=pod_fix(
                     workload,
                     "add a node affinity that keeps its pods on agents",
-                    {"affinity": {"nodeAffinity": _agent_only_affinity(workload.raw_pod_spec)}},
+                    {"affinity": {"nodeAffinity": agent_only_affinity(workload.raw_pod_spec)}},
                 ),
                 lasting=True,
             )
 
 
-def _agent_only_affinity(spec: dict[str, Any]) -> dict[str, Any]:
+def agent_only_affinity(spec: dict[str, Any]) -> dict[str, Any]:
     """Exclude servers in every node selector term, because a node only has to match one term."""
     required = fields.mapping(spec, "affinity", "nodeAffinity", _REQUIRED)
     terms = fields.items(required, "nodeSelectorTerms") or [{}]

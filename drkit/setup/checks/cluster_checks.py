@@ -208,7 +208,7 @@ def _check_excess(config: Config, api: KubeApi) -> Finding:
     unneeded = [*_NEVER_NEEDED]
     if not config.drills.allow and not is_disposable(config.drills.provider):
         unneeded += _FOR_DRILLS
-    if not config.patches:
+    if not config.all_patches:
         unneeded += _FOR_PATCHES
     excess = [str(permission) for permission in (*_excess_exec(config, api), *_granted_permissions(api, unneeded))]
     if not excess:

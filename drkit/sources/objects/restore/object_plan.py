@@ -45,7 +45,7 @@ class ObjectRestorer(Restorer):
             draft.add(RestorePhase.HANDOVER, ReturnFields())
         if not draft.mode.is_rebuild:
             return
-        patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.patches else []
+        patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.all_patches else []
         if MANIFESTS_SOURCE in draft.sources:
             draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *patched)
             draft.add(RestorePhase.HANDOVER, AwaitWorkloadReplicas())

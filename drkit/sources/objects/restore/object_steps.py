@@ -190,7 +190,7 @@ class ApplyPatches(Step):
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> None:
-        reapply_patches(admin_api(call), call.context.config.patches)
+        reapply_patches(admin_api(call), call.context.config.all_patches)
 
 
 class VerifiedObjects(StepResult):

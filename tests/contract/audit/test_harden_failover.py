@@ -1,0 +1,297 @@
+"""``drkit harden --failover`` and drills on the lab's own manifests, with a real API server and scheduler."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree as ET
+
+import pytest
+from typer.testing import CliRunner
+
+from bench import failover
+from drkit.audit.failover import machine_settings, rollout
+from drkit.audit.failover.failover_drills import SCENARIOS, STALL
+from drkit.audit.failover.failover_report import FailoverReport
+from drkit.cli.main import app
+from drkit.cluster.views.cluster_view import ClusterView
+from drkit.common.clock import SystemClock
+from drkit.common.config.loader import update_config
+from drkit.drill.cluster_health import HEALTH_VIEWS, find_problems
+from drkit.drill.pod_spread import read_spread, restore_spread
+from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit_lab.hetzner_api.http_server import serve_api
+from tests.support import ROOT
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.lab.hollow_cluster import AGENTS, NAMES, SERVER, HollowCluster, hollow_cluster
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+LAB = ROOT / "lab/drkit_lab"
+VALUES = {"REPLICAS": "2", "NODES": "10.0.0.0/16", "CLUSTER_DNS": "None", "HOST": "localhost"}
+APP = "/apis/apps/v1/namespaces/docfast/deployments/docfast"
+CLUSTERS = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/clusters"
+HEALTHY = {"status": {"phase": "Cluster in healthy state", "readyInstances": 2}}
+HARDEN = ("harden", "--failover", "15s", "--no-drills", "--confirm", "shop")
+UNDO = ("harden", "--undo", "--confirm", "shop")
+CONFIG = """\
+cluster: {name: shop, kubeconfig: %s}
+vaults: {cluster: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
+health:
+- url: http://localhost/
+drills: {provider: hetzner, token: {env: HCLOUD_TOKEN}, cooldown: 0}
+patches:
+# The user's own.
+- apiVersion: apps/v1
+  kind: Deployment
+  metadata: {namespace: docfast, name: docfast}
+  spec: {revisionHistoryLimit: 3}
+  take_over: true
+"""
+
+
+@dataclass
+class Owner:
+    """The user of the cluster."""
+
+    cluster: HollowCluster
+    power: HetznerPower
+    config: Path
+
+    def run(self, *arguments: str, expect: int = 0) -> str:
+        result = CliRunner().invoke(app, [*arguments, "--config", str(self.config)], catch_exceptions=False)
+        assert result.exit_code == expect, result.output
+        return result.stdout if "--json" in arguments else result.output
+
+    def state(self) -> dict[str, Any]:
+        """Return everything that hardening may change."""
+        objects = json.loads(self.cluster.plane.kubectl("get", "deploy,pdb,clusters,poolers", "-A", "-o", "json"))
+        return {
+            **{f"{item['kind']} {item['metadata']['name']}": item["spec"] for item in objects["items"]},
+            **{name: self.cluster.settings(name) for name in NAMES},
+            "checks": {(check.interval, check.retries) for check in self.power.health_checks(NAMES)},
+            "config": self.config.read_text(),
+        }
+
+    def wait_until_healthy(self) -> None:
+        def is_healthy() -> bool:
+            view = ClusterView().read(self.cluster.api, HEALTH_VIEWS)
+            is_rolled_out = len(view.pods) == sum(workload.replicas for workload in view.workloads)
+            return is_rolled_out and not find_problems(view, SystemClock().now())
+
+        until(is_healthy, 120, every=0.3)
+
+
+def deploy(cluster: HollowCluster) -> None:
+    def apply(*names: str) -> None:
+        text = "\n---\n".join((LAB / f"{name}.yaml").read_text() for name in names)
+        text = re.sub(r"@([A-Z_]+)@", lambda match: VALUES.get(match[1], "docfast"), text)
+        cluster.plane.kubectl("apply", "--server-side", "--validate=false", "-f", "-", stdin=text)
+
+    apply("cnpg/crds", "workload/manifests/30-definitions")
+    cluster.plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
+    until(lambda: "not-ready" not in json.dumps(cluster.plane.objects("/api/v1/nodes")), 60, every=0.3)
+    apply(
+        "cnpg/operator",
+        "k3s/standin/packaged/coredns",
+        "workload/manifests/10-postgres",
+        "workload/manifests/40-docfast",
+    )
+    cluster.api.patch(f"{CLUSTERS}/main-db/status", HEALTHY)
+    cluster.api.create("/apis/coordination.k8s.io/v1/namespaces/postgres/leases", {"metadata": {"name": "main-db"}})
+    dns = json.loads((LAB / "workload/manifests/coredns-patch.json").read_text())
+    cluster.api.patch("/apis/apps/v1/namespaces/kube-system/deployments/coredns", dns)
+
+
+@pytest.fixture
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
+    with serve_api(MemoryBackend(), TOKEN) as hetzner:
+        create_old_cluster(hetzner)
+        power = HetznerPower(hetzner.token, hetzner.endpoint, RecordingReporter())
+        with hollow_cluster(tmp_path, {name: min(power.addresses(name)) for name in NAMES}) as cluster:
+            deploy(cluster)
+            monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+            monkeypatch.setenv("HCLOUD_TOKEN", hetzner.token)
+            monkeypatch.setenv("HCLOUD_ENDPOINT", hetzner.endpoint)
+            monkeypatch.setattr("drkit.drill.target_cluster.connect_machine", lambda _, node: cluster.nodes[node.name])
+            monkeypatch.setattr("drkit.drill.target_cluster.is_port_open", lambda *_: False)
+            monkeypatch.setattr(rollout, "STABLE_SECONDS", 0.4)
+            user = Owner(cluster, power, tmp_path / "drkit.yaml")
+            user.config.write_text(CONFIG % cluster.plane.running.kubeconfig)
+            user.run("harden")
+            user.wait_until_healthy()
+            yield user
+
+
+def test_changes_are_planned_applied_kept_and_undone(owner: Owner) -> None:
+    cluster, before = owner.cluster, owner.state()
+    plan = owner.run("harden", "--failover", "15s", "--plan", expect=23)
+    assert plan.count("shortens: ") == plan.count("price: ") > 10
+    assert "drills.allow" in owner.run("harden", "--failover", "15s", expect=16)
+    assert "not confirmed" in owner.run(*HARDEN[:-2], expect=2)
+    assert owner.state() == before
+
+    output = owner.run(*HARDEN)
+    assert list(dict.fromkeys(re.findall(r"changing k3s on ([\w-]+)", output))) == [*AGENTS, SERVER]
+    after = owner.state()
+    assert all("nodeLeaseDurationSeconds: 4" in after[name] for name in NAMES)
+    assert [name for name in NAMES if "node-monitor-grace-period=5s" in after[name]] == [SERVER]
+    assert "\nfailover:\n  profile: fastest\n" in after["config"]
+    assert after["checks"] == {(3, 2)}
+    assert after["Cluster main-db"]["primaryLease"]["leaseDurationSeconds"] == 3
+    assert after["Pooler main-db-pooler"]["pgbouncer"]["parameters"]["tcp_user_timeout"] == "3000"
+    assert after["Deployment docfast"]["revisionHistoryLimit"] == 3
+    assert (cluster.pod_nodes("cnpg-system"), cluster.pod_nodes("docfast")) == ([SERVER], AGENTS)
+    assert set(cluster.pod_nodes("kube-system")) == set(AGENTS)
+    assert "nothing to change" in owner.run("harden", "--failover", "15s", "--plan")
+
+    # A node is reinstalled, and a deployment drops a setting.
+    shutil.rmtree(cluster.nodes[AGENTS[0]].path("/var/lib"))
+    cluster.nodes[AGENTS[0]].path("/run/settings").unlink()
+    cluster.api.patch(f"{CLUSTERS}/main-db", {"spec": {"primaryLease": None}})
+    assert owner.run("harden", "--plan", expect=23).count("to be applied") == 2
+    owner.run("harden")
+    assert owner.state() == after
+
+    output = owner.run(*UNDO)
+    assert list(dict.fromkeys(re.findall(r"reverting k3s on ([\w-]+)", output))) == [SERVER, *AGENTS]
+    assert owner.state() == before
+    assert cluster.pod_nodes("cnpg-system") == AGENTS
+    owner.run("harden", "--plan")
+
+
+@pytest.mark.hours
+def test_failed_step_reverts_all_earlier_ones(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner.cluster.api.patch(f"/api/v1/nodes/{SERVER}/status", {"status": {"allocatable": {"cpu": "1m"}}})
+    monkeypatch.setattr(rollout, "HEALTHY_SECONDS", 20)
+    before = owner.state()
+    assert "cnpg-stand-in-controller-manager has a pod that is not ready" in owner.run(*HARDEN, expect=3)
+    assert owner.state() == before
+    assert "nothing to revert" in owner.run(*UNDO)
+
+    override = owner.cluster.nodes[AGENTS[0]].path("/var/lib/rancher/k3s/agent/etc/kubelet.conf.d/zzz.conf")
+    override.write_text("nodeLeaseDurationSeconds: 40\n")
+    monkeypatch.setattr(machine_settings, "HEARTBEAT_WAIT_SECONDS", 4)
+    assert "a heartbeat every 1 s" in owner.run(*HARDEN, expect=3)
+    assert owner.state() == before | {AGENTS[0]: override.read_text()}
+
+
+@pytest.mark.hours
+def test_defaults_are_hardened_and_other_tools_keep_their_objects(owner: Owner) -> None:
+    api, pooler = owner.cluster.api, "/apis/postgresql.cnpg.io/v1/namespaces/postgres/poolers/main-db-pooler"
+    container = {"name": "app", "image": "old", "ports": [{"containerPort": 8080}]}
+    api.patch(APP, {"spec": {"template": {"spec": {"tolerations": None, "containers": [container]}}}})
+    api.patch(pooler, {"spec": {"instances": 1, "template": None, "pgbouncer": {"parameters": None}}})
+    api.patch(f"{CLUSTERS}/main-db", {"metadata": {"labels": {"kustomize.toolkit.fluxcd.io/name": "apps"}}})
+    owner.wait_until_healthy()
+    before = owner.state()
+    output = owner.run("harden", "--failover", "1m", "--no-drills", "--confirm", "shop")
+    assert "profile mild" in output
+    assert re.search(r"--- Cluster postgres/main-db \(Flux\).*\n\+ +leaseDurationSeconds: 10", output, re.DOTALL)
+    owner.run(*HARDEN)
+    after = owner.state()
+    pods = after["Deployment docfast"]["template"]["spec"]
+    assert pods["containers"][0]["readinessProbe"]["tcpSocket"] == {"port": 8080}
+    assert [toleration["tolerationSeconds"] for toleration in pods["tolerations"]] == [10, 10]
+    assert (after["Cluster main-db"], after["Pooler main-db-pooler"]["instances"]) == (before["Cluster main-db"], 2)
+
+    owner.cluster.plane.kubectl("set", "image", "-n", "docfast", "deployment/docfast", "app=new")
+    owner.wait_until_healthy()
+    owner.run(*UNDO)
+    before["Deployment docfast"]["template"]["spec"]["containers"][0]["image"] = "new"
+    assert owner.state() == before
+
+
+@pytest.fixture
+def page(owner: Owner) -> Iterator[None]:
+    """Override the scenarios. A deleted pod takes the page down for ten requests, unless the server is hardened."""
+    recent: list[set[str]] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            pods = owner.cluster.plane.objects("/api/v1/namespaces/docfast/pods")
+            recent[:] = [*recent[-10:], {pod["metadata"]["name"] for pod in pods}]
+            self.send_response_only(200 if recent[0] <= recent[-1] or owner.cluster.settings(SERVER) else 503)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        scenario = {
+            "title": "A pod is deleted",
+            "suite": ["nightly"],
+            "steady": {"for": 0.5},
+            "needed": 3,
+            "probes": [{"kind": "http", "window": 1, "session": False}],
+            "faults": [{"fault": "delete-pod", "on": {"pod": "any", "labels": {"app": "docfast"}}, "duration": 2}],
+        }
+        owner.config.with_name("chaos").mkdir()
+        for name in (*SCENARIOS, STALL):
+            (owner.config.with_name("chaos") / f"{name}.yaml").write_text(json.dumps(scenario))
+        health = [{"url": f"http://localhost:{server.server_port}/"}]
+        allowed = [*SCENARIOS, STALL]
+        update_config(
+            owner.config, {("health",): health, ("drills", "allow"): allowed, ("drills", "address"): "127.0.0.1"}
+        )
+        yield
+        server.shutdown()
+
+
+@pytest.mark.hours
+@pytest.mark.usefixtures("page")
+def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: Path) -> None:
+    options = ("--confirm", "shop", "--force", "backup-age")
+    before = owner.state()
+    assert "passed: goal 60 s" in owner.run("harden", "--failover", "1m", *options)
+    assert owner.state() == before, "a cluster that meets the goal is not changed"
+    report = FailoverReport.model_validate_json(owner.run("harden", "--failover", "1s", *options, "--json"))
+    assert [(run.drill, run.is_within(1)) for run in report.before] == [(name, False) for name in SCENARIOS]
+    assert [(run.drill, run.is_within(1)) for run in report.after] == [(name, True) for name in SCENARIOS]
+    assert report.stall
+    assert (report.stall.seconds, report.stall.reactions) == (3, ())
+    assert report.picture
+    assert len(ET.parse(report.picture).findall(".//{*}circle")) == 6  # noqa: S314 - drkit's own file
+    assert "(allowed 5 s, goal 1 s)" in owner.run("drill", "run", "worker-down", *options[2:])
+
+    for name in ("docs", "bench/results"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    shutil.copy(ROOT / "README.md", tmp_path)
+    failover.publish(report, tmp_path)
+    assert (tmp_path / "docs/drill-results.md").read_text().count("| 1 of 1 |") == 3
+    assert (tmp_path / "README.md").read_text().count("failover.svg") == 1
+
+
+@pytest.mark.hours
+@pytest.mark.usefixtures("page")
+def test_night_needs_redundancy_and_skips_what_it_cannot_run(owner: Owner) -> None:
+    cluster, kubectl = owner.cluster, owner.cluster.plane.kubectl
+    spread = read_spread(ClusterView().read(cluster.api, HEALTH_VIEWS))
+    kubectl("drain", AGENTS[0], "--pod-selector", "app=docfast")
+    until(lambda: cluster.pod_nodes("docfast") == [AGENTS[1]] * 2, every=0.2)
+    assert [finding.is_failure for finding in restore_spread(cluster.api, spread, seconds=0)] == [True]
+    kubectl("uncordon", AGENTS[0])
+    assert "not-redundant: all 2 pods" in owner.run("drill", "run", "worker-down", expect=16)
+    assert restore_spread(cluster.api, spread) == []
+    assert cluster.pod_nodes("docfast") == AGENTS
+
+    cluster.api.create(CLUSTERS, cluster.api.get(f"{CLUSTERS}/main-db") | {"metadata": {"name": "second"}})
+    cluster.api.patch(f"{CLUSTERS}/second/status", HEALTHY)
+    update_config(owner.config, {("drills", "allow"): ["worker-down"]})
+    nightly = ("drill", "run", "--suite", "nightly", "--force", "backup-age")
+    result = json.loads(owner.run(*nightly, "--json"))
+    assert [verdict["scenario"] for verdict in result["verdicts"]] == ["worker-down"]
+    assert {gap["state"] for gap in result["not_run"]} == {"skipped"}
+    names = {f"primary-pod-killed (postgres/{name})" for name in ("main-db", "second")}
+    assert names < {gap["scenario"] for gap in result["not_run"]}
+    assert "main-db" not in owner.run(*nightly, "--plan", "--cluster", "postgres/second")
+    assert "available: postgres/main-db" in owner.run(*nightly, "--cluster", "postgres/typo", expect=16)
+    assert "worker-down" in owner.run("drill", "accept")

@@ -1,0 +1,73 @@
+"""What hardening chooses for other clusters than the reference, and when a goal counts as reached."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from drkit.audit.failover.failover_report import FailoverRun, too_slow
+from drkit.audit.failover.object_edits import find_owner
+from drkit.audit.failover.object_tuning import tune_objects
+from drkit.audit.failover.profiles import PROFILES, choose_profile
+from drkit.common.config.failover_section import NodeTiming
+from drkit.drill.scenario_files import bundled_dir, load_scenario
+from tests.support.audit.reference_cluster import Objects, node, pooler, snapshot
+from tests.support.drill import example
+
+
+@pytest.mark.parametrize(
+    ("goal", "current", "missed", "chosen"),
+    [
+        (60, "", True, "mild"),
+        (30, "", True, "fast"),
+        (5, "", True, "fastest"),
+        (60, "mild", True, "fast"),
+        (60, "fast", False, "fast"),
+        (15, "fastest", True, "fastest"),
+    ],
+)
+def test_mildest_profile_is_tried_first(goal: int, current: str, missed: bool, chosen: str) -> None:
+    assert choose_profile(goal, current, missed=missed).name == chosen
+
+
+def test_short_grace_period_needs_a_fast_heartbeat() -> None:
+    assert [profile.nodes.tolerance for profile in PROFILES] == [9, 7, 3]
+    with pytest.raises(ValueError, match="healthy nodes would count as lost"):
+        NodeTiming(grace=5)
+
+
+def test_goal_must_be_met_in_four_of_five_runs() -> None:
+    good = FailoverRun.of(example.passed()).replace(pages=15, writes=20)
+    assert not too_slow([*[good] * 4, good.replace(pages=40)], 15)
+    assert too_slow([*[good] * 3, good.replace(pages=15.2), good.replace(writes=20.2)], 15)
+
+
+def test_three_servers_with_an_old_operator_and_a_tuned_pooler() -> None:
+    def change(objects: Objects) -> None:
+        objects["nodes"] += [node(f"server-{number}", f"10.0.1.{number}", server=True) for number in (2, 3)]
+        objects["poolers.postgresql.cnpg.io"] = [pooler(server_connect_timeout="1", tcp_user_timeout="0")]
+
+    changes = "\n".join(tuning.change for tuning in tune_objects(snapshot(change), PROFILES[-1], [], []))
+    assert "--leader-lease-duration=5 --leader-renew-deadline=3" in changes
+    assert "tcp_user_timeout=3000" in changes
+    for unwanted in ("on the server", "agents only", "primaryLease", "server_connect_timeout", "dns_nxdomain_ttl"):
+        assert unwanted not in changes
+
+
+@pytest.mark.parametrize(
+    ("metadata", "owner"),
+    [
+        ({"annotations": {"meta.helm.sh/release-name": "shop"}}, "Helm"),
+        ({"managedFields": [{"manager": "kubectl"}, {"manager": "argocd-controller"}]}, "Argo CD"),
+        ({"ownerReferences": [{"kind": "Shop", "name": "main", "controller": True}]}, "Shop main"),
+        ({"labels": {"app.kubernetes.io/instance": "shop"}, "managedFields": [{"manager": "kubectl"}]}, ""),
+    ],
+)
+def test_owner_is_recognized(metadata: dict[str, Any], owner: str) -> None:
+    assert find_owner({"metadata": metadata}) == owner
+
+
+def test_worker_can_be_drilled_without_postgresql() -> None:
+    scenario = load_scenario(bundled_dir() / "worker-down.yaml").without_database()
+    assert ([probe.kind for probe in scenario.probes], scenario.invariants) == (["http", "kube-api"], ())
