@@ -49,6 +49,7 @@ nav:
       - Kubernetes objects: guides/objects.md
   - Rehearse:
       - Drills: guides/drills.md
+      - Upgrades: guides/upgrades.md
       - Audit and patches: guides/audit.md
       - The lab: guides/lab.md
   - Keep running:

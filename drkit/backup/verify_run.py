@@ -107,13 +107,13 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         reporter.warn(warning)
     run = VerifyRun(site, clock, reporter, from_vault=from_vault)
     catalog = site.read_catalog(from_vault=from_vault)
-    point = _find_point(catalog, request)
+    point = find_point(catalog, request)
     if point is None:
         run.check_all_vaults(catalog)
     elif not deep:
         run.verify_checksums(point)
     if deep:
-        run.verify_by_restore(_select_sources(site, catalog, point, reporter), request.api)
+        run.verify_by_restore(select_sources(site, catalog, point, reporter), request.api)
     if point is None and not from_vault:
         for archive in continuous_archives(site, reporter):
             run.verify_continuous(archive, catalog, deep=deep)
@@ -125,7 +125,8 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
     return VerifyReport(deep=deep, findings=findings, coverage=coverage, access_errors=run.access_errors)
 
 
-def _find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
+def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
+    """Return the point that the request names, if any."""
     if not request.point:
         return None
     point, vault = catalog.find(request.point), request.from_vault
@@ -134,7 +135,8 @@ def _find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
     return point
 
 
-def _select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
+def select_sources(site: Site, catalog: Catalog, point: Point | None, reporter: Reporter) -> RecoverySet:
+    """Return the sources of a point, or else the newest backup of each source."""
     if point:
         selected = select_point(point, accept_data_loss=True)
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -12,6 +13,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    is_verbose,
     print_line,
     print_lines,
     print_table,
@@ -39,16 +41,14 @@ from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
 
 _MIN_LIFETIME_SECONDS = 60.0
+LifetimeOption = Annotated[str, typer.Option("--for", metavar="TIME", help="The rehearsal expires after this time.")]
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    group = typer.Typer(
-        help="Restore an isolated copy beside the live cluster.",
-        no_args_is_help=True,
-        rich_markup_mode=None,
-        epilog=exit_codes_help(),
-    )
+    epilog = exit_codes_help(10, 11, 12, 13, 14, 15, 16, 20, 21, 22)
+    group = typer.Typer(no_args_is_help=True, rich_markup_mode=None, epilog=epilog)
+    group.callback(invoke_without_command=True)(rehearse)
     group.command("start", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(start)
     group.command("list", epilog=exit_codes_help())(list_active)
     group.command("stop", epilog=exit_codes_help(14, 16))(stop)
@@ -56,11 +56,55 @@ def add_to(app: typer.Typer) -> None:
 
 
 @handle_errors
+def rehearse(
+    context: typer.Context,
+    k3s: Annotated[str, typer.Option("--k3s", metavar="VERSION", help="Upgrade to this k3s, or to a binary.")] = "",
+    file: Annotated[Path | None, typer.Option("--apply", metavar="FILE", help="Apply these objects.")] = None,
+    to: TargetOption = "new-cluster",
+    point: PointOption = "latest",
+    timeout: Annotated[str, typer.Option(metavar="TIME", help="How long pods may take to become ready.")] = "10m",
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the upgraded copy until it expires.")] = False,
+    lifetime: LifetimeOption = "4h",
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Restore an isolated copy, or try an upgrade on one.
+
+    With --k3s or --apply: restore on new servers, upgrade that copy under probes, compare, and remove the servers.
+    """
+    if bool(context.invoked_subcommand) == bool(k3s or file):
+        raise UsageError("expected either a command, or --k3s or --apply", "see: drkit rehearse --help")
+    if context.invoked_subcommand:  # options before the subcommand apply to it
+        context.default_map = {context.invoked_subcommand: {"config_file": config_file, "as_json": as_json}}
+        return
+    from drkit.cli.rehearse_output import format_upgrade
+    from drkit.drill.upgrade.k3s_release import parse_release
+    from drkit.drill.upgrade.manifest_file import read_manifests
+    from drkit.drill.upgrade.rehearse_upgrade import UpgradeRequest, rehearse_upgrade
+    from drkit.steps.request import RestoreRequest
+    from drkit.vault.site import open_site
+
+    request = UpgradeRequest(
+        restore=RestoreRequest(target=to, point=point, expires=_parse_expiry(lifetime)),
+        title=" and ".join(filter(None, (k3s and f"k3s {Path(k3s).name}", file and file.name))),
+        k3s=parse_release(k3s) if k3s else None,
+        objects=read_manifests(file) if file else (),
+        seconds=_parse_seconds("--timeout", timeout),
+        keep=keep,
+    )
+    with reporter() as progress:
+        report = rehearse_upgrade(open_site(config_file), request, progress)
+    if as_json:
+        show_json(report)
+    else:
+        print_lines(format_upgrade(report, verbose=is_verbose()))
+    raise typer.Exit(report.exit_code)
+
+
+@handle_errors
 def start(
     to: TargetOption,
-    lifetime: Annotated[
-        str, typer.Option("--for", metavar="TIME", help="The rehearsal expires after this time.")
-    ] = "4h",
+    lifetime: LifetimeOption = "4h",
     only: OnlyOption = None,
     path: PathOption = None,
     point: PointOption = "latest",
@@ -159,13 +203,17 @@ def stop(
     raise typer.Exit(result.exit_code)
 
 
-def _parse_expiry(text: str) -> datetime:
+def _parse_seconds(option: str, text: str) -> float:
     from drkit.common.config.time_formats import parse_duration
 
     try:
-        seconds = parse_duration(text)
+        return parse_duration(text)
     except ValueError as error:
-        raise UsageError(f"--for {text}: {error}") from error
+        raise UsageError(f"{option} {text}: {error}") from error
+
+
+def _parse_expiry(text: str) -> datetime:
+    seconds = _parse_seconds("--for", text)
     if seconds < _MIN_LIFETIME_SECONDS:
         raise UsageError(f"--for {text}: expected at least one minute")
     return SystemClock().now().replace(microsecond=0) + timedelta(seconds=round(seconds))

@@ -24,8 +24,9 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
-    from drkit.backup.verify_run import VerifyReport
+    from drkit.backup.verify_run import VerifyReport, VerifyRequest
     from drkit.cluster.kube.api import KubeApi
+    from drkit.vault.site import Site
 
 
 _MAX_LISTED = 18
@@ -53,6 +54,9 @@ def verify(
             "--api", metavar="KUBECONFIG", help="With --deep: also apply every object to this cluster as a dry run."
         ),
     ] = None,
+    postgres: Annotated[
+        int | None, typer.Option(metavar="VERSION", min=10, help="With --deep: test an upgrade to this major version.")
+    ] = None,
     from_vault: Annotated[
         str, typer.Option(metavar="NAME", autocompletion=complete_vaults, help="Verify only the copies in this vault.")
     ] = "",
@@ -72,8 +76,12 @@ def verify(
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
+    if postgres and (api or not deep):
+        raise UsageError("--postgres requires --deep, and cannot be combined with --api")
     site = open_site(config_file, uses_records=True)
     request = verify_run.VerifyRequest(point=point, deep=deep, from_vault=from_vault, api=_connect(api))
+    if postgres:
+        raise typer.Exit(_verify_upgrade(site, request, postgres, as_json=as_json))
     with reporter() as progress:
         report = verify_run.verify(site, request, progress)
     error = report.error
@@ -86,6 +94,22 @@ def verify(
         raise error
     print_line(f"next: {next_step}")
     raise typer.Exit(code)
+
+
+def _verify_upgrade(site: Site, request: VerifyRequest, major: int, *, as_json: bool) -> int:
+    from drkit.backup.verify_upgrade import verify_upgrade
+
+    with reporter() as progress:
+        result = verify_upgrade(site, request, major, progress)
+    if as_json:
+        show_json(result)
+        return result.exit_code
+    for item in result.findings:
+        text = indent_lines(f"{item.subject}: {item.message}\n{item.hint}".strip(), 9).lstrip()
+        print_line(f"{'FAIL' if item.is_failure else item.severity:<9}{text}")
+    summaries = {0: "everything survives", 3: "fix the above before you upgrade", 16: "not everything was tested"}
+    print_line(f"PostgreSQL {major}: {summaries[result.exit_code]}")
+    return result.exit_code
 
 
 def _conclude(report: VerifyReport) -> tuple[int, str]:

@@ -335,3 +335,15 @@ class DatastoreType(StrEnum):
     SQLITE = "sqlite"
     POSTGRESQL = "postgresql"
     EXTERNAL_ETCD = "external-etcd"
+
+
+def is_compatible(installed: str, original: str) -> bool:
+    """Return whether ``installed`` can use a datastore of ``original``: same or newer patch, or next minor.
+
+    Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
+    """
+    new, old = fields.parse_version(installed), fields.parse_version(original)
+    if new is None or old is None:
+        return installed == original
+    (major, minor, patch), (old_major, old_minor, old_patch) = new, old
+    return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

@@ -22,16 +22,21 @@ from drkit.common.waiting import poll
 from drkit.drill.faults.fault import Fault
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import (
+    ACKNOWLEDGED,
     AFTER,
     BACKUP_ENDED,
     BEFORE,
     BROKEN,
+    CONFIRMED,
     DONE,
     INTERRUPTED,
     OK,
+    REVERTED,
+    SENT,
     BeginEntry,
     ClusterEvent,
     EndEntry,
+    FaultPhase,
     ProbeResult,
     RecordEntry,
     Recorder,
@@ -71,6 +76,7 @@ class DrillComponents:
         problems: returns the cluster's current health problems.
         final_entries: returns the rows on every instance and other final observations.
         concurrent_job: runs a job, such as a backup, during the fault phase.
+        upgrade: takes the place of the faults on a copy of the cluster, and is not reverted.
     """
 
     faults: Sequence[Fault]
@@ -79,6 +85,7 @@ class DrillComponents:
     node_problems: Callable[[], Sequence[str]]
     final_entries: Callable[[Recorder], Iterable[RecordEntry]]
     concurrent_job: Callable[[Recorder], AbstractContextManager[None]]
+    upgrade: Callable[[], None] | None = None
 
 
 def run_phases(path: Path, begin: BeginEntry, components: DrillComponents, reporter: Reporter) -> None:
@@ -119,7 +126,10 @@ class _PhaseRunner:
     def execute(self) -> None:
         with self._components.measurement(self._recorder) as guard:
             if self._wait_for_steady_state(guard):
-                self._inject_faults(guard)
+                if self._components.upgrade:
+                    self._run_upgrade(self._components.upgrade)
+                else:
+                    self._inject_faults(guard)
                 self._wait_for_recovery(guard)
         for entry in self._components.final_entries(self._recorder):
             self._recorder.write(entry, durably=True)
@@ -154,6 +164,14 @@ class _PhaseRunner:
             self._reporter.warn(error.message)
         if injector.errors:
             raise injector.errors[0]
+
+    def _run_upgrade(self, upgrade: Callable[[], None]) -> None:
+        """Record it as the drill's only fault, which ends when the upgrade does."""
+        for phase in (SENT, ACKNOWLEDGED, CONFIRMED):
+            self._recorder.write(FaultPhase(self._recorder.at(), 0, phase))
+        with self._reporter.task("upgrading the copy"):
+            upgrade()
+        self._recorder.write(FaultPhase(self._recorder.at(), 0, REVERTED, "the upgrade has ended"))
 
     def _wait_for_recovery(self, guard: MeasurementGuard) -> None:
         with self._reporter.task("waiting until the cluster is healthy"):

@@ -67,8 +67,13 @@ def list_rehearsals(config: Config) -> ActiveRehearsals:
     return ActiveRehearsals(rehearsals=tuple(rehearsals))
 
 
-def stop_rehearsals(site: Site, target: str, reporter: Reporter) -> StoppedRehearsals:
+def stop_rehearsals(
+    site: Site, target: str, reporter: Reporter, *, expiring: datetime | None = None
+) -> StoppedRehearsals:
     """Remove the rehearsals that this machine has started on a target, whether they have expired or not.
+
+    Args:
+        expiring: remove only the one that expires at this time.
 
     Raises:
         TargetNotEmpty: a restore to the target is running, or a rehearsal is in production.
@@ -76,7 +81,7 @@ def stop_rehearsals(site: Site, target: str, reporter: Reporter) -> StoppedRehea
     config, removed = site.config, list[ResourceResult]()
     settings = get_target(config, target)
     with lock_target(target):
-        for summary, _ in _read_active(config, target):
+        for summary in [summary for summary, expires in _read_active(config, target) if expiring in {None, expires}]:
             if settings.creates_servers and summary.plan.machines:
                 provider = factory.create_provider(config, target, reporter)
                 require_unused(config, provider, summary.restore_id, lambda: read_points(site, reporter))

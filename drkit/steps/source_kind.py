@@ -24,6 +24,7 @@ from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
     from drkit.cluster.views.workload_views import WorkloadView
+    from drkit.steps.object_rehearsal import ObjectRehearsal
     from drkit.steps.request import RestoreRequest
     from drkit.steps.restorer import Restorer
     from drkit.steps.step import RecoveryStep
@@ -104,6 +105,8 @@ class SourceKind(Generic[D]):
     """Whether ``verify`` loads the source into a scratch server, instead of only reading it."""
     verified_last: ClassVar[bool] = False
     """Whether ``verify`` is so slow that other kinds go first."""
+    follows_postgres: ClassVar[bool] = False
+    """Whether it implements ``verify_upgrade``."""
     reads_to_list: ClassVar[bool] = False
     """Whether ``list_items`` reads the entire archive."""
     needs_cluster: ClassVar[bool] = True
@@ -177,6 +180,14 @@ class SourceKind(Generic[D]):
         """
         stream_archive(call.vault, call.entry, discard, call.task)
         return ()
+
+    def verify_upgrade(self, call: VerifyCall, major: int) -> Iterable[Finding]:
+        """Return an error for each part of a source that this major version of PostgreSQL refuses."""
+        return ()
+
+    def rehearse_objects(self, entry: SourceEntry, vault: Vault) -> ObjectRehearsal:
+        """Read the objects for the rehearsal of an upgrade. Only the kind that ``spans_namespaces`` has them."""
+        raise UsageError(f"{entry.name} has no Kubernetes objects")
 
     # Restore
 

@@ -72,6 +72,8 @@ def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path
 
 def install_postgresql(cache: Path | None = None, major: int = 17) -> Path:
     """Return the ``bin`` directory of PostgreSQL, by default of the version that the lab's images have."""
+    if cache:
+        (cache / "packages").mkdir(exist_ok=True)  # a private directory would hide it from an unprivileged server
     download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*"])
     return _install_once(f"postgresql-{major}", download, cache) / "bin"
 

@@ -220,7 +220,6 @@ def two_versions(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
     """Provide versions on both sides of 17, whose pg_restore sends a setting that older servers do not know."""
     installed = programs.installed_server_versions()
     if installed[-1] < 17 or installed[0] >= 17:
-        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
         bin_dir = packages.install_postgresql(lab_directory, 17 if installed[-1] < 17 else 16)
         monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
     programs._find_installed.cache_clear()

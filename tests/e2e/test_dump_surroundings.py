@@ -66,7 +66,6 @@ def target(second_server: CaseServer) -> CaseServer:
 @pytest.fixture
 def version_17(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     if programs.installed_server_versions()[-1] < 17:
-        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
         monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{packages.install_postgresql(lab_directory)}")
     programs._find_installed.cache_clear()
     yield

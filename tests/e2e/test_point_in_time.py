@@ -367,7 +367,6 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
 @pytest.fixture
 def postgresql_17(postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     if postgres.major < 17:
-        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
         bin_dir = packages.install_postgresql(lab_directory)
         monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
     programs._find_installed.cache_clear()

@@ -24,6 +24,7 @@ class ContainerStatus(View):
     id: str = at("containerID", default="")
     ready: bool = False
     running: View | None = at("state.running", default=None)
+    waiting_for: str = at("state.waiting.reason", default="")
 
 
 class PodView(ObjectView):

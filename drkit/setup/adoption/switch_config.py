@@ -21,7 +21,7 @@ from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
-from drkit.common import host_keys, state
+from drkit.common import state
 from drkit.common.config import loader
 from drkit.common.config.loader import KeyPath
 from drkit.common.config.model import Config
@@ -30,11 +30,11 @@ from drkit.common.errors import DrkitError
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
 from drkit.restore.fencing import MovedTraffic
-from drkit.restore.request_checks import get_target
+from drkit.restore.new_servers import list_hosts, write_host_keys
 from drkit.setup.adoption.moved_databases import follow_lost_databases
 from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.target_lock import lock_target
-from drkit.target.machines import CreatedServer, ip_family, target_ssh_settings
+from drkit.target.machines import CreatedServer, ip_family
 
 _LOGIN_SECONDS = 30.0
 
@@ -83,19 +83,23 @@ class _Switch:
 
     def prepare(self) -> dict[KeyPath, Any]:
         """Write the new files, and return the changes to ``drkit.yaml``."""
-        ssh = self._write_known_hosts()
+        ssh = write_host_keys(self._directory / "known_hosts", self._config, self._history)
         connect_node(self._first.name, self._first.address, ssh).run(["true"], deadline=_LOGIN_SECONDS)
         login = {key: self._setting(value) for key, value in ssh if value is not None}
         changes: dict[KeyPath, Any] = {
-            ("cluster", "servers"): self._hosts("server"),
+            ("cluster", "servers"): list_hosts(self._history, "server"),
             # A new machine is rarely inside the private network, whose addresses the Nodes report.
-            ("cluster", "agents"): self._hosts("agent") or None,
+            ("cluster", "agents"): list_hosts(self._history, "agent") or None,
             ("cluster", "ssh"): login,
             ("cluster", "kubeconfig"): self._setting(self._choose_kubeconfig(ssh)),
             ("cluster", "restored_by"): self._history.restore_id,
         }
         for name in self._live_targets():
-            settings = {"servers": self._hosts("server"), "agents": self._hosts("agent"), "ssh": login}
+            settings = {
+                "servers": list_hosts(self._history, "server"),
+                "agents": list_hosts(self._history, "agent"),
+                "ssh": login,
+            }
             changes |= {("targets", name, key): value for key, value in settings.items()}
         return changes | dict(self._drill_settings())
 
@@ -103,28 +107,6 @@ class _Switch:
         if not isinstance(value, Path):
             return value
         return str(value.relative_to(self._file.parent) if value.is_relative_to(self._file.parent) else value)
-
-    def _hosts(self, role: str) -> list[dict[str, str]]:
-        machines = (created for machine, created in self._machines.items() if machine.role == role)
-        return [{"name": created.node.name, "address": created.server.address} for created in machines]
-
-    def _write_known_hosts(self) -> SshConfig:
-        """Replace the keys of each new address, which another node may have had. Jump hosts keep theirs."""
-        target, old = get_target(self._config, self._history.plan.target), self._config.cluster.ssh
-        ssh = target_ssh_settings(target.ssh, old, creates_servers=target.creates_servers)
-        port, keys = ssh.port or host_keys.SSH_PORT, dict[str, tuple[str, ...]]()
-        for created in self._machines.values():
-            server = created.server
-            trusted = server.host_keys or tuple(
-                f"{key.kind} {key.key}" for key in host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
-            )
-            # A CronJob reaches an agent at the address that its Node reports.
-            keys |= dict.fromkeys((server.address, *server.public, *server.private, *created.node.addresses), trusted)
-        file = self._directory / "known_hosts"
-        host_keys.write_known_hosts(
-            file, keys, port, others=[old.known_hosts, *([ssh.known_hosts] if ssh.jump else [])]
-        )
-        return ssh.model_copy(update={"known_hosts": file})
 
     def _choose_kubeconfig(self, ssh: SshConfig) -> Path | str | None:
         """Keep the old account if the new cluster accepts it, because it may have fewer rights than the admin's."""

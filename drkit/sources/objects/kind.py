@@ -22,6 +22,7 @@ from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
+    from drkit.steps.object_rehearsal import ObjectRehearsal
     from drkit.steps.restorer import Restorer
 
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
@@ -54,6 +55,12 @@ class Manifests(SourceKind[ExportDetails]):
         from drkit.sources.objects.stored_export import verify_export
 
         return verify_export(call)
+
+    def rehearse_objects(self, entry: SourceEntry, vault: Vault) -> ObjectRehearsal:
+        from drkit.sources.objects.stored_export import read_stored_objects
+        from drkit.sources.objects.upgrade_effects import UpgradeEffects
+
+        return UpgradeEffects(read_stored_objects(vault, entry))
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
         from drkit.sources.objects.stored_export import list_export

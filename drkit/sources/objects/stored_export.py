@@ -35,7 +35,7 @@ _MAX_SHOWN = 20
 def verify_export(call: VerifyCall) -> list[Finding]:
     """Compare an export with its details. If the call has a cluster, also apply the objects there as a dry run."""
     name, api = call.entry.name, call.api
-    with closing(_read_objects(call.vault, call.entry)) as objects:
+    with closing(read_stored_objects(call.vault, call.entry)) as objects:
         if api is None:
             for _ in objects:
                 pass
@@ -53,8 +53,8 @@ def verify_export(call: VerifyCall) -> list[Finding]:
 def diff_exports(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> Iterator[PointDifference]:
     """Yield the objects that were added or removed, and the fields that have changed."""
     with (
-        closing(_read_objects(vaults[old.vault], old)) as before,
-        closing(_read_objects(vaults[new.vault], new)) as after,
+        closing(read_stored_objects(vaults[old.vault], old)) as before,
+        closing(read_stored_objects(vaults[new.vault], new)) as after,
     ):
         changed = diff_objects(restorable_objects(before), restorable_objects(after))
     for item in changed:
@@ -75,7 +75,7 @@ def list_export(entry: SourceEntry, vault: Vault) -> dict[str, ItemState]:
     """Return the objects that a restore would apply, each under the selector that restores it."""
     groups_per_kind = Counter(kind.kind for kind in ExportDetails.of(entry).kinds.values())
     items = {}
-    with closing(_read_objects(vault, entry)) as objects:
+    with closing(read_stored_objects(vault, entry)) as objects:
         for kind, obj in restorable_objects(objects):
             is_ambiguous = "." in kind.group and groups_per_kind[kind.kind] > 1
             kind_name = f"{kind.plural}.{kind.group}" if is_ambiguous else kind.kind
@@ -92,7 +92,7 @@ def format_object(entry: SourceEntry, vault: Vault, name: str) -> str:
         NoSuchPoint: the export does not have it.
     """
     selector = parse_selector(name)
-    with closing(_read_objects(vault, entry)) as objects:
+    with closing(read_stored_objects(vault, entry)) as objects:
         selected = list(restorable_objects(select_objects(objects, [selector])))
     if not selector.name:
         raise UsageError(f"{name}: expected manifests/NAMESPACE/KIND/NAME", f"list the objects: drkit find {name}/")
@@ -109,6 +109,7 @@ def _mask_secret(secret: Object) -> Object:
     return masked(secret, "data", "stringData", "spec") | {"metadata": masked(secret["metadata"], "annotations")}
 
 
-def _read_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObject]:
+def read_stored_objects(vault: Vault, entry: SourceEntry) -> Generator[TypedObject]:
+    """Yield the objects of an export as the API returned them."""
     with open_checked(vault, entry) as reader:
         yield from read_raw_objects(reader.read, ExportDetails.of(entry))

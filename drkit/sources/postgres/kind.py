@@ -50,6 +50,7 @@ class Databases(SourceKind[DumpDetails]):
     details = DumpDetails
     traits = DATABASE_TRAITS
     restores_to_verify = True
+    follows_postgres = True
     needs_cluster = False
     verified_last = True
 
@@ -116,6 +117,11 @@ class Databases(SourceKind[DumpDetails]):
         from drkit.sources.postgres.verify_dump import verify_database
 
         return verify_database(call)
+
+    def verify_upgrade(self, call: VerifyCall, major: int) -> Iterable[Finding]:
+        from drkit.sources.postgres.major_upgrade import check_database
+
+        return check_database(call, major)
 
     def warnings(self, entry: SourceEntry) -> Iterator[str]:
         dump = self.details.of(entry)
@@ -190,12 +196,18 @@ class Globals(SourceKind[GlobalsDetails]):
     details = GlobalsDetails
     traits = GLOBALS_TRAITS
     restores_to_verify = True
+    follows_postgres = True
     needs_cluster = False
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        from drkit.sources.postgres.verify_dump import verify_roles
+        from drkit.sources.postgres.verify_dump import roles_major, verify_roles
 
-        return verify_roles(call)
+        return verify_roles(call, roles_major(call))
+
+    def verify_upgrade(self, call: VerifyCall, major: int) -> Iterable[Finding]:
+        from drkit.sources.postgres.major_upgrade import check_roles
+
+        return check_roles(call, major)
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         return diff_value(new.name, "statements", self.details.of(old).digest, self.details.of(new).digest)

@@ -65,21 +65,32 @@ def verify_database(call: VerifyCall) -> list[Finding]:
         PreflightFailed: an extension, a locale or a program is missing.
         VerificationFailed: the archive does not match its descriptor, or cannot be restored.
     """
-    details = DumpDetails.of(call.entry)
-    with _scratch_server(call, programs.client_major(details), details.versions.extensions) as scratch:
+    with restored_database(call, programs.client_major(DumpDetails.of(call.entry))) as (_, findings):
+        return findings
+
+
+@contextmanager
+def restored_database(call: VerifyCall, major: int) -> Iterator[tuple[Dsn, list[Finding]]]:
+    """Do what ``verify_database`` does in a server of this version, and yield the database with the findings."""
+    details, name = DumpDetails.of(call.entry), f"verify_{call.entry.sha256[:16]}"
+    with _scratch_server(call, major, details.versions.extensions) as scratch:
         require_room(scratch.dumps.parent.parent, details.disk_bytes)
-        return _restore_and_compare(call, details, scratch)
+        yield scratch.dsn(name), _restore_and_compare(call, details, scratch, name)
 
 
-def verify_roles(call: VerifyCall) -> list[Finding]:
-    """Create the roles in a server of the version that the dumps of their server need."""
+def roles_major(call: VerifyCall) -> int:
+    """Return the version of PostgreSQL that the dumps of the roles' server need."""
     named, cluster = GlobalsDetails.of(call.entry).databases, f"database/{call.entry.name.partition('/')[2]}/"
     majors = [
         programs.client_major(DumpDetails.of(dump))
         for dump in call.descriptor.sources
         if dump.stored and (dump.name in named or dump.name.startswith(cluster))
     ]
-    major = max(majors or programs.installed_server_versions(call.config.postgresql.bin_dirs), default=DEFAULT_MAJOR)
+    return max(majors or programs.installed_server_versions(call.config.postgresql.bin_dirs), default=DEFAULT_MAJOR)
+
+
+def verify_roles(call: VerifyCall, major: int) -> list[Finding]:
+    """Create the roles in a server of this version."""
     with _scratch_server(call, major, ()) as scratch:
         return [Finding(message=text) for text in restore_roles(read_globals(call.vault, call.entry), scratch)]
 
@@ -101,10 +112,8 @@ def _scratch_server(call: VerifyCall, major: int, needed: Collection[str]) -> It
             ) from None  # the cause may quote rows
 
 
-def _restore_and_compare(call: VerifyCall, details: DumpDetails, scratch: ScratchServer) -> list[Finding]:
-    source = call.entry
-    name = f"verify_{source.sha256[:16]}"
-    target = scratch.dsn(name)
+def _restore_and_compare(call: VerifyCall, details: DumpDetails, scratch: ScratchServer, name: str) -> list[Finding]:
+    source, target = call.entry, scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _require_extensions(server, source)
         _create_owner_roles(server, details.roles)
@@ -342,6 +351,7 @@ def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:
 
     if not roles.created_roles(roles.split_statements(sql)):
         return ["the script creates no role"]
+    problems = []
     with scratch.dsn("postgres").connect() as server:
         existing = [name for (name,) in server.execute("select rolname from pg_catalog.pg_roles")]
         for statement in roles.missing_role_statements(sql, existing):
@@ -351,5 +361,5 @@ def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:
                 reason = public_reason(str(error))
                 missing_locale = error.sqlstate == INVALID_PARAMETER_VALUE and '"lc_' in reason
                 if not missing_locale:
-                    return [f"the roles cannot be restored: {reason}"]
-    return []
+                    problems.append(f"the roles cannot be restored: {reason}")
+    return first_lines(list(dict.fromkeys(problems)), _MAX_SHOWN)

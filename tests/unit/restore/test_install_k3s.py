@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.k3s import K3sSettings, is_compatible
 from drkit.cluster.kube import kubeconfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.tar import EntryType, read_tar
@@ -31,7 +31,7 @@ from drkit.sources.k3s.restore.restore_datastore import external_etcd_commands
     ],
 )
 def test_version_must_be_the_same_or_up_to_one_minor_newer(installed: str, required: str, compatible: bool) -> None:
-    assert install_k3s.is_compatible(installed, required) is compatible
+    assert is_compatible(installed, required) is compatible
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from drkit.cluster import k3s
-from drkit.cluster.k3s import BINARY
-from drkit.cluster.kube import fields
+from drkit.cluster.k3s import BINARY, is_compatible
 from drkit.cluster.nodes.node import Node
 from drkit.common import process, tar
 from drkit.common.config.sections import K3sInstallation
@@ -333,15 +332,3 @@ def _detect_k3s(node: Node, role: Role) -> tuple[str, bool]:
     words = result.stdout.decode(errors="replace").split()
     version = next((word for word in words if re.match(r"v\d+\.\d+\.\d+", word)), "")
     return version, "drkit: unit" in result.stdout.decode(errors="replace")
-
-
-def is_compatible(installed: str, original: str) -> bool:
-    """Return whether ``installed`` can use a datastore of ``original``: same or newer patch, or next minor.
-
-    Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
-    """
-    new, old = fields.parse_version(installed), fields.parse_version(original)
-    if new is None or old is None:
-        return installed == original
-    (major, minor, patch), (old_major, old_minor, old_patch) = new, old
-    return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

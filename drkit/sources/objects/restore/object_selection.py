@@ -186,7 +186,7 @@ def _spool_object(kind: Resource, obj: Object, spool: Spool) -> ObjectEntry:
         record=record,
         skipped_by=restorable.skip_reason(obj, kind),
         owned=bool(obj["metadata"].get("ownerReferences")),
-        edited=was_edited(obj),
+        edited=bool(client_entries(obj)),
         has_chosen_address=kind.kind == "Service"
         and any(restorable.was_set_by_client(obj, field) for field in ("clusterIP", "nodePort", "healthCheckNodePort")),
     )
@@ -362,13 +362,14 @@ def parse_k3s_components(addons: Iterable[Object], charts: Iterable[Object]) -> 
     return K3sComponents(frozenset(names), frozenset(_release_name(obj) for obj in charts if is_packaged_chart(obj)))
 
 
-def was_edited(obj: Object) -> bool:
-    """Return whether a client other than Kubernetes and k3s has set fields of a raw object."""
-    return any(
-        str(entry.get("manager")).partition("@")[0] not in _SYSTEM_MANAGERS
+def client_entries(obj: Object) -> list[Object]:
+    """Return the ``managedFields`` of a raw object that belong to clients other than Kubernetes and k3s."""
+    return [
+        entry
         for entry in fields.items(obj, "metadata", "managedFields")
         if isinstance(entry, dict) and entry.get("subresource") != "status"
-    )
+        if str(entry.get("manager")).partition("@")[0] not in _SYSTEM_MANAGERS
+    ]
 
 
 def managed_reason(

@@ -1,0 +1,1 @@
+"""Rehearse an upgrade on a restored copy of the cluster."""

@@ -1,0 +1,38 @@
+"""How the servers of a finished restore are reached."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from drkit.common import host_keys
+from drkit.common.config.model import Config
+from drkit.common.config.sections import SshConfig
+from drkit.restore.request_checks import get_target
+from drkit.steps.plan_contents import Role
+from drkit.steps.restore_journal import RestoreHistory
+from drkit.target.machines import CreatedServer, target_ssh_settings
+
+
+def list_hosts(history: RestoreHistory, role: Role) -> list[dict[str, str]]:
+    """Return the nodes of a role in the form of ``cluster.servers``."""
+    machines = (created for machine, created in CreatedServer.all_of(history).items() if machine.role == role)
+    return [{"name": created.node.name, "address": created.server.address} for created in machines]
+
+
+def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshConfig:
+    """Write a known_hosts file for the new servers, and return the login that uses it.
+
+    It replaces the keys of each new address, which another node may have had. Jump hosts keep theirs.
+    """
+    target, old = get_target(config, history.plan.target), config.cluster.ssh
+    ssh = target_ssh_settings(target.ssh, old, creates_servers=target.creates_servers)
+    port, keys = ssh.port or host_keys.SSH_PORT, dict[str, tuple[str, ...]]()
+    for created in CreatedServer.all_of(history).values():
+        server = created.server
+        trusted = server.host_keys or tuple(
+            f"{key.kind} {key.key}" for key in host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
+        )
+        # A CronJob reaches an agent at the address that its Node reports.
+        keys |= dict.fromkeys((server.address, *server.public, *server.private, *created.node.addresses), trusted)
+    host_keys.write_known_hosts(file, keys, port, others=[old.known_hosts, *([ssh.known_hosts] if ssh.jump else [])])
+    return ssh.model_copy(update={"known_hosts": file})

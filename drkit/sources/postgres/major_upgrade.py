@@ -1,0 +1,82 @@
+"""What a dump would lose in another major version of PostgreSQL.
+
+A load alone does not show all of it: pg_restore neither checks the bodies of functions nor sets a database's settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from drkit.cluster.sql.sql_session import quote_literal, try_statement
+from drkit.cluster.sql.sql_text import public_reason
+from drkit.common.errors import PreflightFailed, VerificationFailed
+from drkit.common.findings import Finding
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.database_access import PsycopgSession
+from drkit.sources.postgres.details import DumpDetails
+from drkit.sources.postgres.verify_dump import restored_database, roles_major, verify_roles
+from drkit.steps.source_kind import VerifyCall
+
+_FUNCTIONS = """select p.oid::regprocedure::text, format('select %s(%s)', l.lanvalidator::regproc, p.oid)
+  from pg_proc p join pg_language l on l.oid = p.prolang
+ where p.oid >= 16384 and l.lanname in ('sql', 'plpgsql')
+   and not exists (select from pg_depend where classid = 'pg_proc'::regclass and objid = p.oid and deptype = 'e')
+ order by 1"""
+"""The users' functions, each with the call that CREATE FUNCTION makes to check it. For PL/pgSQL, that is the syntax."""
+_ALL_SCHEMAS = """select set_config('search_path', string_agg(quote_ident(nspname), ',' order by oid), false)
+  from pg_namespace where nspname !~ '^pg_|^information_schema$'"""
+
+
+def check_database(call: VerifyCall, major: int) -> list[Finding]:
+    """Return the objects, rows, functions and settings of a database that fail in this version."""
+    details = DumpDetails.of(call.entry)
+
+    def find_problems(version: int) -> list[str]:
+        with restored_database(call, version) as (dsn, findings), dsn.connect() as connection:
+            session = PsycopgSession(connection)
+            refused = [finding.message for finding in findings]
+            return [*refused, *_broken_functions(session), *_refused_settings(session, details)]
+
+    return _new_problems(find_problems, programs.client_major(details), major)
+
+
+def check_roles(call: VerifyCall, major: int) -> list[Finding]:
+    """Return the roles and their settings that fail in this version."""
+    return _new_problems(
+        lambda version: [item.message for item in verify_roles(call, version)], roles_major(call), major
+    )
+
+
+def _new_problems(find_problems: Callable[[int], list[str]], current: int, major: int) -> list[Finding]:
+    """Leave out what fails in the current version too, if this machine has that version."""
+    if major < current:
+        raise PreflightFailed(f"its dump needs PostgreSQL {current} or newer", "name a newer version with --postgres")
+    try:
+        problems = find_problems(major)
+    except VerificationFailed as error:
+        if error.unreadable:
+            raise
+        return [Finding(message=error.message)]
+    with suppress(PreflightFailed):
+        known = set(find_problems(current) if problems else ())
+        problems = [problem for problem in problems if problem not in known]
+    return [Finding(message=problem) for problem in problems]
+
+
+def _broken_functions(session: PsycopgSession) -> Iterator[str]:
+    session.execute("set search_path = ''")
+    functions = session.execute(_FUNCTIONS).fetchall()
+    session.execute(_ALL_SCHEMAS)
+    for name, validation in functions:
+        if error := try_statement(session, validation):
+            yield f"function {name}: {public_reason(error)}"
+
+
+def _refused_settings(session: PsycopgSession, details: DumpDetails) -> Iterator[str]:
+    for role, settings in details.properties.get("settings", ()):
+        for name, _, value in (setting.partition("=") for setting in settings):
+            if error := try_statement(
+                session, f"select set_config({quote_literal(name)}, {quote_literal(value)}, true)"
+            ):
+                yield f"setting {name} of {f'role {role}' if role else 'the database'}: {public_reason(error)}"
