@@ -42,7 +42,7 @@ def shorten_scenario(config: Path, name: str, seconds: int) -> None:
     (config.with_name("chaos") / f"{name}.yaml").write_text(json.dumps(scenario | {"steady": {"for": 5}}))
 
 
-def measure(goal: str, runs: int) -> FailoverReport:
+def measure(goal: str, runs_before: int, runs: int) -> FailoverReport:
     """Start the lab unless it is left from an earlier invocation, and harden it."""
     config = _STATE / "drkit/labs/failover/drkit.yaml"
     if not config.with_name("chaos").exists():
@@ -51,17 +51,19 @@ def measure(goal: str, runs: int) -> FailoverReport:
         subprocess.run([DRKIT, "lab", "up", *_LAB, "--workload"], check=True)
         production = load_config(config).health[0].url
         update_config(config, {("drills", "cooldown"): 5, ("health",): [{"url": production}]})
+    harden = [DRKIT, "harden", "--failover", goal, "--confirm", "failover", "--config", str(config)]
     if load_config(config).failover is None:
         for name in SCENARIOS:
             shorten_scenario(config, name, _LONG_FAULT if name.startswith("worker") else _SHORT_FAULT)
         drills_before = FailoverDrills(open_cluster(config, PlainReporter()), (), PlainReporter())
-        drills_before.measure(runs, reuse=True)
+        drills_before.measure(runs_before, reuse=True)
         if drills_before.unmeasured:
             sys.exit("\n".join(drills_before.unmeasured))
+        subprocess.run([*harden, "--no-drills"], check=True)
     for name in SCENARIOS:
         shorten_scenario(config, name, _SHORT_FAULT)
-    options = ["--failover", goal, "--repeat", str(runs), "--confirm", "failover", "--config", str(config), "--json"]
-    document = json.loads(subprocess.run([DRKIT, "harden", *options], stdout=subprocess.PIPE, check=False).stdout)
+    result = subprocess.run([*harden, "--repeat", str(runs), "--json"], stdout=subprocess.PIPE, check=False)
+    document = json.loads(result.stdout)
     if "error" in document:
         sys.exit(document["error"]["message"])
     return from_document(FailoverReport, document).replace(picture=None)
@@ -101,11 +103,12 @@ def main() -> int:
     """Return 0 if the goal was reached."""
     parser = argparse.ArgumentParser(prog="python -m bench.failover", description=__doc__)
     parser.add_argument("--goal", default="15s", help="as for drkit harden --failover (default: 15s)")
-    parser.add_argument("--runs", type=int, default=5, help="runs of each drill, before and after (default: 5)")
+    parser.add_argument("--runs", type=int, default=5, help="runs of each drill after hardening (default: 5)")
+    parser.add_argument("--runs-before", type=int, default=1, help="runs with the default settings (default: 1)")
     arguments = parser.parse_args()
     os.environ["XDG_STATE_HOME"] = str(_STATE)
     os.environ.setdefault("DRKIT_LAB_REGISTRY", "none")
-    report = measure(arguments.goal, arguments.runs)
+    report = measure(arguments.goal, arguments.runs_before, arguments.runs)
     publish(report, ROOT)
     returns = (f"on return in {run.run}: {text}" for run in (*report.before, *report.after) for text in run.on_return)
     print("\n".join([*render_result(report.replace(applied=False)), *returns]))

@@ -86,7 +86,7 @@ def rehearse(
 
     request = UpgradeRequest(
         restore=RestoreRequest(target=to, point=point, expires=_parse_expiry(lifetime)),
-        title=" and ".join(filter(None, (k3s and f"k3s {Path(k3s).name}", file and file.name))),
+        title=" and ".join(filter(None, (k3s and f"k3s {Path(k3s).name}", file.name if file else ""))),
         k3s=parse_release(k3s) if k3s else None,
         objects=read_manifests(file) if file else (),
         seconds=_parse_seconds("--timeout", timeout),

@@ -94,7 +94,7 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
             raise
         raise NotApplicable(error.message, error.hint) from error
     assessments = tuple(fault.prepare() for fault in faults)
-    paths, warnings = _trace_paths(cluster, snapshot, drill)
+    paths, warnings = trace_paths(cluster, snapshot, drill)
     facts = _read_preconditions(cluster, snapshot, drill, assessments, problems, lease)
     facts = replace(facts, not_redundant=find_missing_redundancy(snapshot, paths.values()))
     patches = check_patches(cluster.kube, cluster.config.all_patches) if PATCHES_KEPT in drill.invariants else ()
@@ -111,9 +111,10 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
     )
 
 
-def _trace_paths(
+def trace_paths(
     cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill
 ) -> tuple[dict[str, RequestPath], list[Finding]]:
+    """Return the path of each probe, or else a warning."""
     try:
         return trace_request_paths(cluster.kube, snapshot, drill), []
     except DrkitError as error:

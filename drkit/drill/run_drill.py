@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from drkit import __version__
 from drkit.cluster.lease import HeldLease
 from drkit.cluster.sql.pod_client import PodClient
 from drkit.cluster.views.data_views import LeaseView
+from drkit.cluster.views.pod_view import PodView
 from drkit.common import shutdown
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
@@ -55,7 +57,7 @@ def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter
     with _probe_databases(cluster, plan, reporter) as passwords:
         components = DrillComponents(
             faults=plan.faults,
-            measurement=_measurement(cluster, plan, passwords, lease),
+            measurement=_measurement(cluster, plan, passwords, lambda: lease.lost),
             problems=plan.baseline.problems,
             node_problems=plan.baseline.node_problems,
             final_entries=partial(_final_entries, cluster, plan),
@@ -68,6 +70,31 @@ def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter
                 _judge_and_report(record)
             raise
         return _judge_and_report(record)
+
+
+def run_on_copy(
+    copy: DrillCluster, plan: DrillPlan, upgrade: Callable[[], None], record: Path, reporter: Reporter
+) -> Verdict:
+    """Measure the upgrade of a copy that is deleted afterwards. It needs no lease and no cleanup."""
+    databases = {probe.cluster for probe in plan.drill.probes if probe.kind in SQL_KINDS}
+    passwords = {database: probe_database.create_database(copy.kube, database) for database in databases}
+
+    def read_ledgers(recorder: Recorder) -> Iterator[RecordEntry]:
+        with suppress(DrkitError):  # the verdict then says that the writes were not checked
+            upgraded = plan.snapshot.read(copy.kube, [PodView])  # an upgrade may replace instances
+            yield from _read_ledgers(copy, replace(plan, snapshot=upgraded), recorder)
+
+    components = DrillComponents(
+        faults=(),
+        upgrade=upgrade,
+        measurement=_measurement(copy, plan, passwords, lambda: ""),
+        problems=plan.baseline.problems,
+        node_problems=plan.baseline.node_problems,
+        final_entries=read_ledgers,
+        concurrent_job=lambda _: nullcontext(),
+    )
+    run_phases(record, _begin_entry(copy, plan), components, reporter)
+    return _judge_and_report(record)
 
 
 def _judge_and_report(record: Path) -> Verdict:
@@ -118,7 +145,9 @@ def _begin_entry(cluster: DrillCluster, plan: DrillPlan) -> BeginEntry:
     )
 
 
-def _measurement(cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref, str], lease: HeldLease) -> Measurement:
+def _measurement(
+    cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref, str], lease_lost: Callable[[], str]
+) -> Measurement:
     address = cluster.config.drills.address or ""
     return Measurement(
         probes=plan.drill.probes,
@@ -126,18 +155,22 @@ def _measurement(cluster: DrillCluster, plan: DrillPlan, passwords: Mapping[Ref,
         apis=cluster.apis,
         targets=cluster.target_health,
         poll_interval=_DISPOSABLE_POLL_SECONDS if cluster.disposable else _PROVIDER_POLL_SECONDS,
-        lease_lost=lambda: lease.lost,
+        lease_lost=lease_lost,
         instances=[(ref, client) for ref in passwords for client in _instance_clients(cluster, plan, ref, "postgres")],
     )
 
 
-def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
-    """Yield the rows of every write probe on every instance, and the last observations. Then clean up."""
+def _read_ledgers(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
     for probe in plan.drill.probes:
         if probe.kind == SQL_WRITE:
             clients = _instance_clients(cluster, plan, probe.cluster, probe.options["database"])
             instances = [LedgerInstance(client.pod, client) for client in clients]
             yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)
+
+
+def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
+    """Yield the rows of every write probe on every instance, and the last observations. Then clean up."""
+    yield from _read_ledgers(cluster, plan, recorder)
     if PATCHES_KEPT in plan.drill.invariants:
         yield check_patch_survival(cluster.kube, cluster.config.all_patches, plan.applied_patches, recorder)
     for database in sorted({ref for path in plan.paths.values() for ref in path.databases}):

@@ -123,7 +123,7 @@ def test_k3s_upgrade_loses_the_coredns_patch(production: Production) -> None:
 def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Production, tmp_path: Path) -> None:
     (file := tmp_path / "upgrade.yaml").write_text(_BAD_UPGRADE)
     output = production.run("rehearse", "--apply", str(file), "--timeout", "20s", expect=20)
-    print(output)
+    Path("/tmp/upg.out").write_text(output)
     assert "ErrImageNeverPull" in output
     assert "into-the-live-bucket could affect production" in output
     assert "lost patch" not in output

@@ -56,6 +56,8 @@ from drkit.providers.power_control import BalancerCheck
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import read_own_config
 
+_RECENT_RUNS = 5
+
 
 @dataclass(frozen=True, kw_only=True)
 class FailoverRequest:
@@ -95,7 +97,7 @@ def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> Failove
     check_forceable(request.forced)
     if request.runs and not request.plan:
         require_allowed(cluster)
-    verdicts, declared = last_drills(cluster, max(request.runs, 1)), cluster.config.failover
+    verdicts, declared = last_drills(cluster, request.runs or _RECENT_RUNS), cluster.config.failover
     runs, current = tuple(map(FailoverRun.of, verdicts)), declared.profile if declared else ""
     missed = bool(too_slow(runs, request.goal))
     report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current, before=runs)

@@ -86,7 +86,7 @@ class ProbedUpgrade:
                 probes = resolve_probes(spec, self._snapshot, ())
                 reasons = unreachable_services(self._copy.kube, self._snapshot, probes, *self._copy.tunnel_nodes(()))
             except PreflightFailed as error:
-                reasons = (error.message,)
+                probes, reasons = [], (error.message,)
             self.findings += map(_not_probed, reasons)
             yield from () if reasons else probes
 
