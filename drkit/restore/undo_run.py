@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import takewhile
 
 from drkit.backup.settle_shrinkage import settle_shrinkage
 from drkit.common.errors import UsageError
@@ -13,6 +14,7 @@ from drkit.restore.attempt import start_attempt
 from drkit.restore.live_changes import LiveData, list_changes, removal_commands
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
+from drkit.restore.previous_restores import read_previous
 from drkit.restore.request_checks import check_options
 from drkit.restore.resolve_request import (
     resolve_request,
@@ -27,6 +29,7 @@ from drkit.steps.request import RestoreRequest
 from drkit.steps.restorer import TableRestorer
 from drkit.steps.step import RestorePlan
 from drkit.target.live_objects import AlsoDeleted
+from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.point import Point
 from drkit.vault.site import Site
 
@@ -121,7 +124,19 @@ def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     assessment = assess_plan(backups, plan)
     for refusal in assessment.refusals:
         raise refusal
-    return UndoPreview(sources=plan.sources, changes=changes, warnings=(*plan.warnings, *assessment.recoveries))
+    warnings = (*plan.warnings, *assessment.recoveries, *_describe_earlier_saves(backups, plan))
+    return UndoPreview(sources=plan.sources, changes=changes, warnings=warnings)
+
+
+def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str]:
+    """Name what an interrupted undo has saved. This one can save only what that has left behind."""
+    restores = read_previous(backups.config, plan.target)
+    starts = [point_time(item.restore_id.upper()) for item in takewhile(lambda item: not item.finished, restores)]
+    since, planned = min(filter(None, starts), default=None), {source.source for source in plan.sources}
+    for point in backups.catalog.points:
+        is_later = since and (point_time(point.id) or since) >= since
+        if is_later and point.summary.before_undo and planned & {source.name for source in point.summary.sources}:
+            yield f"an earlier undo was interrupted; for the state from before it, revert with --point {point.id}"
 
 
 def _with_undone_losses(backups: Backups, plan: RestorePlan) -> list[Point]:

@@ -17,7 +17,7 @@ from drkit.common.watchdog import Watchdog
 READ_NOT_RESTORED = "read, not restored"
 DAMAGE = (errors.VerificationFailed, errors.RestoreFailed, errors.NoSuchPoint, errors.WrongKey)
 _VAULT_ERRORS = (errors.VaultUnreachable, errors.VaultLocked)
-_CHECK_HINT = "drkit check; for details: drkit verify --deep --verbose"
+_CHECK_HINT = "drkit check"
 
 
 def try_restore(restore: Callable[[], Iterable[Finding]], stall_seconds: float) -> list[Finding]:

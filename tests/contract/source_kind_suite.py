@@ -227,7 +227,9 @@ class SourceKindSuite:
             assert f"{name} was read, not restored" in report.error.message
             assert reason in report.error.message
             risk = findings[f"deep-verification/{name}"]
-            assert (risk.severity, risk.message, risk.hint) == (Severity.ERROR, report.error.message, report.error.hint)
+            assert (risk.severity, risk.message) == (Severity.ERROR, report.error.message)
+            assert risk.hint.endswith(report.error.hint)
+            assert " ".join(shlex.split(risk.hint, comments=True)) in {"drkit check", "drkit verify --deep"}
         report, verified, findings = verify_deeply(world)
         assert (report.verified, verified) == (True, {name, NEIGHBOR})
         assert not [subject for subject in findings if "verification" in subject]

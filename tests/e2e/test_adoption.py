@@ -94,7 +94,7 @@ class Machine:
     host_key: str
     patch: pytest.MonkeyPatch
 
-    def finish_restore(self, *results: StepResult, restore_id: str = RESTORE_ID) -> RestoreHistory:
+    def finish_restore(self, *results: StepResult, restore_id: str = RESTORE_ID, **options: Any) -> RestoreHistory:
         """Write the journal of a rebuild, and let ``drkit restore`` return its report."""
         server = ProvisionedServer(
             NEW, "k3s-w1", "127.0.0.1", private=("10.0.0.3",), host_keys=(self.host_key,), provider_id="hcloud://42"
@@ -102,7 +102,7 @@ class Machine:
         done = {"server k3s-w1": CreatedServer(server=server, node=NewNode(NEW, "server", server.private))}
         others = {str(number): item for number, item in enumerate(results or [MovedTraffic(addresses=("192.0.2.9",))])}
         journal = write_journal(
-            machine_plan(load_config(self.file), "new", "k3s-w1").replace(steps=(CreateNetwork(),)),
+            machine_plan(load_config(self.file), "new", "k3s-w1", **options).replace(steps=(CreateNetwork(),)),
             AttemptEntry(at=NOON),
             *(StatusEntry(step="network", status=status, since=1) for status in (RunStatus.STARTED, RunStatus.DONE)),
             CopiesEntry(copies={"database/shop": RECOVERED}),
@@ -275,6 +275,55 @@ def test_blank_machine_protects_the_new_cluster(
         assert [change for change in diff["changes"] if change["item"] == "source"] == []
         (found,) = json.loads(drkit("find", "server-files", "--json").stdout)["items"]
         assert (found["name"], found["missing_since"]) == (f"server-files/{NEW}", None)
+
+
+@pytest.mark.hours
+def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
+    machine: Machine,
+    new_cluster: tuple[Plane, BorgServer],
+    postgres: LabPostgres,
+    small_database: str,
+    absent_database: Callable[..., str],
+) -> None:
+    machine.use_directory_node()
+    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
+    Path("spare").write_text(postgres.address(spare := absent_database("second")))
+    ssh = load_config(machine.file).targets["new"].ssh.model_dump(mode="json", exclude_defaults=True)
+    hosts = {"provider": "ssh", "ssh": ssh, "servers": [{"name": "k3s-w1", "address": "192.0.2.7"}]}
+    update_config(
+        machine.file,
+        {("targets", "hosts"): hosts, ("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]},
+    )
+    old = json.loads(drkit("backup", "--json").stdout)["id"]
+    drkit("keys", "export", "--to", "escrow.age")
+    escrow = ("--escrow", str(Path("escrow.age").absolute()))
+    with TemporaryDirectory(dir="/var/tmp") as home, pytest.MonkeyPatch.context() as patch:
+        second = Machine(machine.file, machine.host_key, patch)
+        second.use_home(Path(home))
+        second.finish_restore()
+        drkit("restore", "--to", "new", *escrow)
+        with postgres.dsn(small_database).connect() as connection:
+            connection.execute("create table since as select 'the first disaster'")
+        newest = json.loads(drkit("backup", "--json").stdout)["id"]
+    with TemporaryDirectory(dir="/var/tmp") as home:
+        machine.use_home(Path(home))
+        plan = drkit("restore", "--to", "hosts", "--plan", *escrow).stdout
+        assert (newest in plan, old in plan, f"server-files/{NEW}" in plan) == (True, False, True)
+        drkit("restore", "--to", "spare", *escrow)
+    with postgres.dsn(spare).connect() as connection:
+        assert connection.execute("table since").fetchall() == [("the first disaster",)]
+
+
+@pytest.mark.hours
+def test_rehearsal_is_not_adopted(machine: Machine, new_cluster: tuple[Plane, BorgServer]) -> None:
+    machine.use_directory_node()
+    shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
+    before = machine.file.read_text()
+    history = machine.finish_restore(expires=NOON)
+    assert "adopt" not in str(build_report(history.plan, history).todo)
+    assert NEW not in drkit("adopt").output
+    assert "drkit adopt" not in drkit("status", expect=24).stdout
+    assert machine.file.read_text() == before
 
 
 def test_old_machine_that_still_backs_up_does_not_hide_the_new_cluster(machine: Machine) -> None:

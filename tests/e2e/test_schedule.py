@@ -154,6 +154,21 @@ def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_datab
         stop_scheduler(child)
 
 
+@pytest.mark.hours
+def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_database: str) -> None:
+    with sink() as inbox:
+        (url := site.config.with_name("notify")).write_text(f"json://{inbox.address}/")
+        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: {url}}}]}}"
+        site.write({"a": small_database}, vault=', schedule: "* * * * *"', extra_yaml=settings)
+        with running_scheduler(site) as child:
+            until(job_record_path(site).exists)
+            site.config.write_bytes(b"vaults: [\xff")
+            until(lambda: site.config.name in str(inbox.sent), 150)
+            assert child.stderr is not None
+            assert any("cannot be used" in line for line in child.stderr)
+            stop_scheduler(child)
+
+
 def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, vault=NIGHTLY)
     with running_scheduler(site) as child:

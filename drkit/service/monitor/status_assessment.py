@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -238,6 +239,13 @@ def _verification_age_limit(facts: StatusFacts) -> float:
     return max_age(interval, DEEP_VERIFY_SECONDS)
 
 
+def _as_command(remedy: str) -> str:
+    """Return one line that a shell can run. What only the user can do becomes its comment."""
+    if re.fullmatch(r"drkit [\w /-]+", remedy):
+        return remedy
+    return f"drkit verify --deep  # first: {'; '.join(remedy.splitlines())}"
+
+
 def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
     """Return a finding for each source that was only read, unless another machine has restored it since."""
     sources, findings = {source.source: source for source in facts.status.sources}, {}
@@ -245,7 +253,7 @@ def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
         source = sources.get(name)
         if not (source and (source.removed or (source.verified_at and source.verified_at > trial.at))):
             text = f"{name} was {READ_NOT_RESTORED}: {trial.message}"
-            findings[name] = _risk(f"deep-verification/{name}", text, trial.hint)
+            findings[name] = _risk(f"deep-verification/{name}", text, _as_command(trial.hint))
     for name in sorted(facts.restore_skipped):
         text = f"{name} is {READ_NOT_RESTORED}: verify.skip_restore lists it"
         findings[name] = _note(

@@ -11,7 +11,8 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, list_if_served
 from drkit.cluster.views.workload_views import WORKLOAD_VIEWS
 from drkit.common.check_runner import warning
-from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
+from drkit.common.config.command_section import CommandSourceConfig
+from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.streams import FilteredStream
@@ -19,7 +20,7 @@ from drkit.common.values import Ref
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import OPLOG
 from drkit.sources.commands.presets import PRESETS
-from drkit.sources.commands.scratch_programs import find_programs
+from drkit.sources.commands.scratch_programs import find_programs, program_directories
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.steps.source import SourceStream
 
@@ -102,16 +103,16 @@ def is_deleted(entry: CommandSourceConfig, api: KubeClient) -> bool:
         return False
 
 
-def check_command(entry: CommandSourceConfig, api: KubeClient, verify: VerifyConfig) -> str | Finding:
+def check_command(entry: CommandSourceConfig, api: KubeClient, config: Config) -> str | Finding:
     """Test the programs and the login for ``drkit check``, and return where they run."""
     if is_deleted(entry, api):
         return "the workload no longer exists"
     pod = find_workload_pod(api, entry)
     pod.probe()
     place = f"container {pod.container['name']} of pod {fields.name(pod.pod)}"
-    if entry.preset and not verify.skips_restore(entry.source):
+    if entry.preset and not config.verify.skips_restore(entry.source):
         try:
-            find_programs(pod.describe(), verify.bin_dirs, None)
+            find_programs(pod.describe(), program_directories(config), None)
         except PreflightFailed as error:
             return warning(f"{place}; verify --deep cannot restore its dump: {error.message}", error.hint)
     return place

@@ -1,7 +1,7 @@
 # Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $dump).
 # probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
 # replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
-# By default, save is backup and revert is restore.
+# By default, save is backup and revert is restore. commit runs once drkit has confirmed the load.
 # A server's preset defines log_in, which runs first, and serve, which runs a scratch server on $scratch_socket.
 # describe prints the lines "server PROGRAM VERSION", "argument FOR_SERVE" and "warning TEXT" before a backup.
 # restore calls warn, and refuse for each item that it had to leave out.
@@ -46,6 +46,7 @@ backup() { "$@" </dev/null; }
 restore() { "$@" <"$dump" 3>&- 9>&-; }
 save() { backup_live; }
 revert() { restore "$@"; }
+commit() { :; }
 log_in() { :; }
 describe() { :; }
 saved_nothing() { false; }

@@ -28,9 +28,9 @@ class CommandDetails(Details):
     server: str = ""
     """The server's program, such as ``mariadbd``."""
     series: str = ""
-    """The first two parts of its version."""
+    """The first two parts of its version, or PostgreSQL's major version."""
     server_arguments: list[str] = []
-    """What makes a scratch server like the original: the paths of Redis's modules, or options of MySQL."""
+    """What makes a scratch server like the original: Redis's modules, MySQL's options, or PostgreSQL's extensions."""
 
     @property
     def load_arguments(self) -> list[str]:

@@ -24,6 +24,7 @@ _MAX_TABLES, _MAX_NAME = 20_000, 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
 _IDENTIFIER = rb"`(?:[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
+_COPY = re.compile(rb'COPY ((?:"[^"]*+"|[^" ])++) ')
 NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
 _DROP = re.compile(
     rb"\x02op\0.{4}c\0\x02ns\0.{4}([^\0.]+\.)\$cmd\0\x05ui\0.{21}\x03o\0.{4}\x02drop\0.{4}([^\0]+)", re.DOTALL
@@ -120,6 +121,31 @@ def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
         escape = b"\\" if plain.endswith(b"\\") else b""
         text = dump.readline(_BLOCK)
     return rows
+
+
+def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
+    """Count the rows of the COPY statements in the sections that ``postgres.sh`` writes."""
+    counts: dict[str, int] = {}
+    mark = dump.readline(_MAX_NAME).removesuffix(b"roles\n")
+    database, table, last, has_heading = b"", "", b"\n", False
+    while line := dump.readline(_BLOCK):
+        is_continued, last = not last.endswith(b"\n"), line
+        if is_continued:
+            continue
+        if line.startswith(mark):
+            name = re.search(rb" database ((?:[0-9a-f]{2})+) ", line)
+            database, table = bytes.fromhex(name[1].decode()) if name else b"", ""
+        elif line == b"\\.\n":
+            table, has_heading = "", False
+        elif table:
+            counts[table] += 1
+        elif line.startswith(b"-- Data for Name: "):
+            has_heading = True
+        elif has_heading and (copy := _COPY.match(line)):
+            table = _add_table(counts, database + b"." + copy[1])
+    if last != mark + b"complete\n":
+        raise VerificationFailed("the SQL dump is truncated")
+    return counts
 
 
 def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:

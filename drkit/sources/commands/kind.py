@@ -56,10 +56,7 @@ class Commands(SourceKind[CommandDetails]):
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
         from drkit.sources.commands.command_source import check_command
 
-        return [
-            CheckSpec(entry.source, partial(check_command, entry, api, config.verify))
-            for entry in config.command_sources
-        ]
+        return [CheckSpec(entry.source, partial(check_command, entry, api, config)) for entry in config.command_sources]
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.commands.scratch_load import verify_command_dump

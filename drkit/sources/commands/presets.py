@@ -19,11 +19,16 @@ from drkit.sources.commands.dump_readers import (
     count_redis_keys,
     read_mongodb,
     read_mysql,
+    read_postgres,
     read_redis,
     read_sqlite,
 )
 from drkit.sources.commands.mongodb_oplog import skip_view_changes
 
+_POSTGRES_IMAGES = (
+    *("postgres", "postgresql", "pgautoupgrade", "postgis", "timescaledb", "timescaledb-ha"),
+    *("pgvector", "pgvecto-rs", "vchord-postgres"),
+)
 _MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
 
 
@@ -37,6 +42,8 @@ class Preset:
         images: the names of the images that run such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
+        files_are_useless: a copy of the running server's files does not count as a backup.
+        socket: the name of a scratch server's socket.
         rewrite: changes a dump before it is stored.
         count_in_server: takes the counts from the output of ``probe``, if ``read`` cannot count.
     """
@@ -47,6 +54,8 @@ class Preset:
     images: tuple[str, ...] = ()
     is_server: bool = True
     exact: bool = True
+    files_are_useless: bool = False
+    socket: str = "s.sock"
     read: DumpFormat = field(default=lambda _: {})
     rewrite: Callable[[io.BufferedReader], Iterator[bytes]] | None = None
     count_in_server: Callable[[bytes], dict[str, int]] | None = None
@@ -75,6 +84,10 @@ class ServerProgram:
 
 _CONDA = "run micromamba create -p DIR -c conda-forge"
 SERVERS = {
+    "postgres": ServerProgram(
+        ("initdb", "psql", "pg_dump", "pg_dumpall"),
+        "install postgresql-{series} and the extensions from apt.postgresql.org",
+    ),
     "mariadbd": ServerProgram(
         ("mariadb", "mariadb-dump"), "install mariadb-server {series}, or unpack its release from mariadb.org into DIR"
     ),
@@ -98,6 +111,14 @@ _REDIS = Preset(
     count_in_server=count_redis_keys,
 )
 PRESETS = {
+    "postgres": Preset(
+        name="postgres",
+        file_name="dump.sql",
+        images=_POSTGRES_IMAGES,
+        files_are_useless=True,
+        socket=".s.PGSQL.5432",
+        read=read_postgres,
+    ),
     "mysql": _MYSQL,
     "mariadb": _MYSQL,
     "redis": _REDIS,

@@ -134,6 +134,8 @@ replace() {
     must_revert= later= outdated=
     set +f
     rm -f "$in_scratch"* "$on_volume"*
+    set -f
+    commit </dev/null
 }
 
 backup_live() { eval "backup $backup_arguments"; }

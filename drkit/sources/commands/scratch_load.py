@@ -24,16 +24,18 @@ from drkit.sources.commands.command_output import public_command_output
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import count_records
 from drkit.sources.commands.presets import find_preset
-from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs
+from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs, program_directories
 from drkit.sources.commands.script_report import ScriptReport, compare_counts
 from drkit.steps.source_kind import VerifyCall
 from drkit.vault.points.archive_reader import stream_archive
 
-_SOCKET = "s.sock"
 _READY = re.compile(r"ready for connections|Waiting for connections|[Rr]eady to accept")
 _DAMAGED_SNAPSHOT = re.compile(r"RDB CRC error|Short read|Internal error in RDB|Wrong signature")
-_UNLIKE_THE_ORIGINAL = re.compile(r"ERROR (?:1126|1128|1273|1286|1298|1524|3185) |module data|RDB format version")
-"""A scratch server may not have the original's plugins, modules, collations, time zones or keyring."""
+_UNLIKE_THE_ORIGINAL = re.compile(
+    r"ERROR (?:1126|1128|1273|1286|1298|1524|3185) |module data|RDB format version"
+    r"|^(?:EXTENSION|COLLATION) .*: SQLSTATE|SQLSTATE (?:42704|58P01|F0000)$"
+)
+"""A scratch server may not have the original's plugins, modules, extensions, collations, time zones or keyring."""
 _COULD_NOT_RUN = frozenset({125, 126, 127, 132, 137})
 """The exit statuses for a failure of Docker, a missing program, another processor, and a kill for want of memory."""
 _ELSEWHERE_HINT = "test it in a rehearsal, then list it under verify.skip_restore in drkit.yaml"
@@ -50,7 +52,7 @@ def verify_command_dump(call: VerifyCall) -> list[Finding]:
             f"test it with drkit restore --only {call.entry.name} --to TARGET,"
             " then list it under verify.skip_restore in drkit.yaml",
         )
-    programs = find_programs(details, call.config.verify.bin_dirs, call.reporter)
+    programs = find_programs(details, program_directories(call.config), call.reporter)
     parent = scratch_space.find_scratch_directory(call.config.staging, programs.user)
     with scratch_space.scratch_workspace(parent) as root:
         scratch_space.require_room(parent, 2 * call.entry.size)
@@ -94,7 +96,11 @@ class _ScratchLoad:
             return self._load(), self._count()
 
     def _command(self, function: str, sockets: Path) -> list[str]:
-        variables = {"dump": self._dump, "scratch_server": self._details.server, "scratch_socket": sockets / _SOCKET}
+        variables = {
+            "dump": self._dump,
+            "scratch_server": self._details.server,
+            "scratch_socket": sockets / self._preset.socket,
+        }
         arguments = self._details.load_arguments if self._preset.is_server else [str(self._client / "restored")]
         return self._preset.command(function, *arguments, variables=variables)
 
@@ -110,7 +116,7 @@ class _ScratchLoad:
             if server.returncode is not None:
                 raise self._start_error()
             # Out of the server's reach, the socket cannot become a link that leads the clients to another server.
-            socket = (self._server / _SOCKET).rename(self._sockets / _SOCKET)
+            socket = (self._server / self._preset.socket).rename(self._sockets / self._preset.socket)
             if not stat.S_ISSOCK(socket.lstat().st_mode):
                 raise VerificationFailed("the dump has taken over its scratch server")
             try:

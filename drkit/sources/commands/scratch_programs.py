@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, Self
 
 from drkit.common import process
+from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.sandbox import docker_client
@@ -117,6 +118,11 @@ class ImagePrograms:
 ScratchPrograms = InstalledPrograms | ImagePrograms
 
 
+def program_directories(config: Config) -> list[Path]:
+    """Return the configured directories with servers and clients."""
+    return [*config.verify.bin_dirs, *config.postgresql.bin_dirs]
+
+
 def find_programs(details: CommandDetails, bin_dirs: Sequence[Path], reporter: Reporter | None) -> ScratchPrograms:
     """Return programs of the source's release series. Without a reporter, no image is pulled.
 
@@ -140,6 +146,8 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     directories = [
         *bin_dirs,
         *(Path(entry) for entry in (*os.get_exec_path(), *_SYSTEM_DIRECTORIES) if entry[:1] == "/"),
+        *Path("/usr/lib/postgresql").glob("*/bin"),
+        *Path("/usr").glob("pgsql-*/bin"),
     ]
     directories += [directory.parent / "sbin" for directory in directories]
     if details.settings.path:  # every version of SQLite reads every file
@@ -154,10 +162,9 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     if details.server not in SERVERS:
         raise PreflightFailed("the backup does not record the version of its server", "drkit backup")
     server, wanted = SERVERS[details.server], f"{details.server} {details.series}"
-    hint = (
-        f"{server.installation.format(series=details.series)}, and add DIR/bin to verify.bin_dirs in drkit.yaml;"
-        " or start a Docker engine that can pull the source's image"
-    )
+    setting = ", and add DIR/bin to verify.bin_dirs in drkit.yaml" if "DIR" in server.installation else ""
+    installation = server.installation.format(series=details.series)
+    hint = f"{installation}{setting}; or start a Docker engine that can pull the source's image"
     candidates = _find_all(details.server, directories)
     programs = [next((path for path in candidates if _describe_version(path) == wanted), None)]
     near = [path.parents[1] / "bin" for path in programs if path]
@@ -165,7 +172,16 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
     for name, path in zip((wanted, *server.clients), programs, strict=True):
         if path is None:
             raise PreflightFailed(f"{name} is not installed on this machine", hint)
-    return list(dict.fromkeys(path.parents[1] for path in programs if path))
+    prefixes = list(dict.fromkeys(path.parents[1] for path in programs if path))
+    if missing := _missing_extensions(details, prefixes[0]):
+        raise PreflightFailed(f"{wanted} on this machine does not have the extensions {', '.join(missing)}", hint)
+    return prefixes
+
+
+def _missing_extensions(details: CommandDetails, prefix: Path) -> list[str]:
+    needed = {text.removeprefix("extension=") for text in details.server_arguments if text.startswith("extension=")}
+    shares = (prefix / "share", prefix / "share/postgresql", prefix / "../../../share/postgresql" / prefix.name)
+    return sorted(needed - {file.stem for share in shares for file in share.glob("extension/*.control")})
 
 
 def _find_all(name: str, directories: Sequence[Path]) -> list[Path]:
@@ -182,7 +198,7 @@ def _describe_version(program: Path) -> str:
     except (process.DeadlineExceeded, OSError):
         return ""
     name = "valkey-server" if output.startswith(b"Valkey") else program.name
-    series = re.search(rb" (?:Ver |v=?)(\d+\.\d+)", output)
+    series = re.search(rb" (?:Ver |v=?)(\d+\.\d+)", output) or re.search(rb"\(PostgreSQL\) (\d+)", output)
     return f"{name} {series[1].decode()}" if series else ""
 
 

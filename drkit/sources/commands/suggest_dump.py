@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Final
 
@@ -38,9 +39,15 @@ def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSugg
 
 def _preset_settings(container: ContainerView) -> dict[str, str]:
     if preset := preset_for_image(container.image):
-        return {"preset": preset}
+        return {} if _is_client_or_standby(container) else {"preset": preset}
     if not any(variable.name in _OTHER_DATABASE for variable in container.env):
         for name, path in _SQLITE_FILES.items():
             if f"/{repository(container.image)}".endswith(f"/{name}"):
                 return {"preset": "sqlite", "path": path}
     return {}
+
+
+def _is_client_or_standby(container: ContainerView) -> bool:
+    """Return whether a container has PostgreSQL's image, but no server that could load a dump."""
+    modes = {item.value for item in container.env if re.fullmatch("POSTGRES(QL)?_REPLICATION_MODE", item.name)}
+    return "slave" in modes or "pg_dump" in " ".join((*container.command, *container.args))

@@ -28,6 +28,7 @@ from drkit.sources.volumes.volume_claims import pod_claims
 
 _BLOCK = 256 * 1024
 _MAX_REPORT_BYTES = 16 * 1024 * 1024
+_DATA_PATHS = ("/var/lib/m", "/var/lib/postgresql", "/home/postgres", "/data", "/bitnami")
 _LOADED = b"\nloaded\n"
 
 SavePolicy = Literal["required", "optional", "never"]
@@ -113,7 +114,7 @@ class WorkloadPod:
             ]
             mounts = sorted(enclosing, key=lambda mount: len(mount["mountPath"]))[-1:]
         elif self.preset.is_server:
-            data = [mount for mount in mounts if mount["mountPath"].startswith(("/var/lib/m", "/data", "/bitnami"))]
+            data = [mount for mount in mounts if mount["mountPath"].startswith(_DATA_PATHS)]
             mounts = data or mounts
         return mounts
 
@@ -125,10 +126,19 @@ class WorkloadPod:
         """Return the claims that need no other backup: those of a database server that no other container mounts."""
         claims = pod_claims(self.pod)
         others = [item for item in self.pod["spec"]["containers"] if item["name"] != self.container["name"]]
+        others = [item for item in others if "postgres-exporter" not in item.get("image", "")]
         shared = {claims.get(mount["name"]) for item in others for mount in fields.items(item, "volumeMounts")}
         mounts = fields.items(self.container, "volumeMounts")
-        shared |= {claims.get(mount["name"]) for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")}
-        return [name for name in self.claims() if self.preset.is_server and name not in shared]
+        divided = {claims.get(mount["name"]) for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")}
+        if divided and self.preset.files_are_useless:  # initdb needs a subPath to avoid lost+found
+            other_paths = {claims.get(mount["name"]) for mount in mounts if mount not in self._data_mounts()}
+            divided &= other_paths | self._claims_of_other_workloads()
+        return [name for name in self.claims() if self.preset.is_server and name not in shared | divided]
+
+    def _claims_of_other_workloads(self) -> set[str]:
+        pods = list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/pods")
+        others = (pod for pod in pods if _workload_name(pod) != _workload_name(self.pod))
+        return {claim for pod in others for claim in pod_claims(pod).values()}
 
     def probe(self) -> bytes:
         """Check that the programs exist and that the server accepts the login. Return the start of the output."""
@@ -147,7 +157,7 @@ class WorkloadPod:
             return details
         with self._call("describe") as running:
             report = ScriptReport(_drain_and_finish(running))
-        if server := re.match(rf"({'|'.join(SERVERS)}) (\d+\.\d+)", " ".join(report.texts("server"))):
+        if server := re.match(rf"({'|'.join(SERVERS)}) (\d+(?:\.\d+)?)", " ".join(report.texts("server"))):
             details = details.replace(server=server[1], series=server[2])
         warnings = [f"{self.entry.source}: {text}" for text in report.texts("warning")]
         return details.replace(server_arguments=report.texts("argument"), warnings=warnings)

@@ -82,7 +82,7 @@ class Volumes(SourceKind[VolumeDetails]):
         if not differences and any(name.rpartition("/")[2] == "postmaster.pid" for name in listing.entries):
             raise CannotRestoreHere(
                 "it has the files of a running PostgreSQL server, and such a copy may not start",
-                "add a dump under databases or command_sources, then list the volume under verify.skip_restore",
+                "add a dump (preset: postgres) to command_sources, then list the volume under verify.skip_restore",
             )
         return differences
 

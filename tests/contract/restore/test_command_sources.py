@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
-from drkit.common.config.command_section import VerifyConfig
+from drkit.common.config.model import Config
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.sources.commands.command_source import check_command
 from drkit.sources.commands.dump_step import LoadedDump
@@ -117,7 +117,9 @@ def test_only_a_database_server_covers_its_claim(pod: CommandPod, tmp_path: Path
 def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:
     def check(program: str) -> object:
         return check_command(
-            pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod), VerifyConfig()
+            pod.source(commands={"backup": [program], "restore": ["cat"]}).entry,
+            cast("Any", pod),
+            Config.model_construct(vaults={}),
         )
 
     assert check("cat") == "container db of pod db-5f7-x"

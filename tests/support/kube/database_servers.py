@@ -1,14 +1,17 @@
-"""Real MariaDB, MySQL, MongoDB and Redis servers for a ``CommandPod``."""
+"""Real PostgreSQL, MariaDB, MySQL, MongoDB and Redis servers for a ``CommandPod``."""
 
 from __future__ import annotations
 
 import getpass
+import os
+import signal
 import socket
 import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -130,3 +133,37 @@ def redis_server(pod: CommandPod, *options: str) -> Iterator[tuple[str, ...]]:
     defaults = ["--bind", "127.0.0.1", "--port", port, "--dir", pod.env["HOME"], "--repl-diskless-sync-delay", "0"]
     with server(pod, "Ready to", "redis-server", *defaults, *options):
         yield "redis-cli", "-p", port
+
+
+@contextmanager
+def postgres_server(
+    pod: CommandPod, bin_dir: Path, *options: str, superuser: str = "app", local: str = "trust"
+) -> Iterator[Path]:
+    """Run initdb and a server as the official image does, or with ``local="md5"`` as Bitnami's. Yield its directory."""
+    use_programs(pod, bin_dir.parent)
+    with TemporaryDirectory() as name:
+        directory, user = Path(name), "nobody" if os.geteuid() == 0 else None
+        directory.chmod(0o777)
+        (directory / "password").write_text(f"{PASSWORD}\n")
+        (directory / "password").chmod(0o644)
+        pod.env["PGDATA"] = f"{name}/data"
+        initdb = ["initdb", "-N", "-U", superuser, "--pwfile=password", "--locale=C.UTF-8", f"--auth-local={local}"]
+        subprocess.run([*initdb, "--auth-host=md5"], env=pod.env, user=user, cwd=name, check=True)
+        argv = ["postgres", "-F", "-h", "127.0.0.1", "-k", name, "-p", str(free_port()), *options]
+        with subprocess.Popen(argv, env=pod.env, user=user, cwd=name) as child:
+            try:
+                until(
+                    lambda: any("ready" in file.read_text() for file in directory.glob("data/postmaster.pid")),
+                    every=0.1,
+                )
+                yield directory
+            finally:
+                child.send_signal(signal.SIGQUIT)
+
+
+def run_psql(
+    pod: CommandPod, script: str, database: str = "postgres", user: str = "app", password: str = PASSWORD
+) -> str:
+    port = Path(pod.env["PGDATA"], "postmaster.pid").read_text().splitlines()[3]
+    login = (f"PGPASSWORD={password}", f"PGDATABASE={database}", f"PGUSER={user}", f"PGPORT={port}", "PGHOST=127.0.0.1")
+    return pod.run("env", *login, "psql", "-XAtq", "-vON_ERROR_STOP=1", stdin=script)
