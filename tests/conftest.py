@@ -122,10 +122,7 @@ def lab_directory() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
     """Run the shared PostgreSQL server. Each test creates its own databases in it."""
-    others = set(process._children)
     with lab_postgres.server(lab_directory) as running:
-        for child in process._children - others:  # a test of a shutdown stops all tracked children
-            process.untrack(child)
         yield running
 
 
@@ -183,8 +180,8 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     return Simulation(tmp_path, monkeypatch)
 
 
-@pytest.fixture
-def isolated_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def _isolate_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
 

@@ -30,13 +30,18 @@ pytestmark = pytest.mark.hours
 cluster = test_init_to_safe.cluster
 
 PODS, WEB = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments/web"
+LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
 UNDO = ("undo", "default/db", "--confirm", "k3s")
 KILLED_DRKIT = """
-import json, os, sys, types, pytest
+import json, os, pathlib, sys, types, pytest
 from drkit.cli.main import main
 from tests.support.kube.command_pod import CommandPod
+from tests.support.k3s.directory_node import DirectoryNode
 pod, patch = types.SimpleNamespace(env=json.load(sys.stdin), commands=[], cut_after=None), pytest.MonkeyPatch()
 patch.setattr("drkit.cluster.kube.client.HttpApi.execute", types.MethodType(CommandPod.execute, pod))
+files = {"/etc/rancher/k3s/k3s.yaml": open(os.environ["KUBECONFIG"]).read()}
+node = DirectoryNode(pathlib.Path.cwd() / str(os.getpid()) / "k3s-w1", files)
+patch.setattr("drkit.cluster.nodes.inventory.LocalNode", lambda _: node)
 patch.setattr(sys.argv.pop(1), lambda *_, **__: os.kill(os.getpid(), 9))
 main()
 """
@@ -73,11 +78,12 @@ def deploy(cluster: Plane, image: str) -> None:
     cluster.kubectl("set", "env", "deployment/web", "DATABASE_HOST=db")
 
 
-def kill_undo(pod: CommandPod, function: str) -> None:
+def kill_undo(cluster: Plane, pod: CommandPod, function: str) -> None:
     env = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
     argv = [sys.executable, "-c", KILLED_DRKIT, f"drkit.sources.{function}", *UNDO]
     result = subprocess.run(argv, env=env, input=json.dumps(pod.env), capture_output=True, text=True, check=False)
     assert result.returncode == -signal.SIGKILL, result.stderr
+    cluster.api.patch(LEASE, {"spec": {"leaseDurationSeconds": 1}})  # the next undo would wait for a minute
 
 
 @pytest.mark.parametrize("image", ["postgres", "mariadb"])
@@ -100,10 +106,10 @@ def test_init_undo_and_a_killed_undo(
     drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
     assert read() == "oops"
 
-    kill_undo(pod, "commands.dump_step._judge_load")
+    kill_undo(cluster, pod, "commands.dump_step._judge_load")
     until(lambda: not list(pod.scratch.glob("drkit.*")))
     assert (read(), cluster.api.get(WEB)["spec"]["replicas"]) == ("oops", 0)
-    kill_undo(pod, "k3s.restore.cluster_api.release_workloads")
+    kill_undo(cluster, pod, "k3s.restore.cluster_api.release_workloads")
     output = drkit(*UNDO).output
     assert (read(), cluster.api.get(WEB)["spec"]["replicas"]) == ("good", 1)
     drkit(*UNDO, "--point", min(re.findall(r"from before it, revert with --point (\S+)", output)))

@@ -48,6 +48,7 @@ chmod 0640 'hard link' && truncate -s 1G holes && printf end >>holes && mkdir -m
 """
 _READ = "cat two* && stat -c ' %u:%g %a %h' 'hard link' && stat -c '%s' holes && readlink deep/link && du -k holes"
 _REDIS = "redis-cli -e -a secret"
+_PSQL = "until pg_isready -qh 127.0.0.1; do sleep 1; done; psql -U shop -XAtc"
 _SECONDS = 300
 
 
@@ -84,6 +85,7 @@ class Workloads:
         self.run("notes", "sqlite3 /notes/db 'pragma journal_mode = wal; create table notes as select 42'")
         self.run("redis", f"{_REDIS} set cart full")
         self.run("mariadb", "mariadb -e 'create database shop; create table shop.orders as select 7'")
+        self.run("postgres", f"{_PSQL} 'create table pages as select 9'")
         self.run("client", "echo custom >/tmp/state")
         until(lambda: not self.pods("idle"), _SECONDS, 1)
 
@@ -95,6 +97,7 @@ class Workloads:
     def assert_databases(self) -> None:
         assert self.run("notes", "sqlite3 /notes/db 'select * from notes'") == "42"
         assert self.run("redis", f"{_REDIS} get cart") == "full"
+        assert self.run("postgres", f"{_PSQL} 'table pages'") == "9"
         assert self.run("mariadb", "mariadb -Ne 'select * from shop.orders'") == "7"
 
 
@@ -115,6 +118,7 @@ def render_config(lab: dict[str, Any], network: str) -> str:
         "volumes": [{"namespace": "files", "labels": {"backup": "files"}, **vaults}],
         "command_sources": [
             {"workload": "files/mariadb", "preset": "mariadb", **vaults},
+            {"workload": "files/postgres", "preset": "postgres", **vaults},
             {"workload": "files/redis", "preset": "redis", **vaults},
             {"workload": "files/notes", "preset": "sqlite", "path": "/notes/db", **vaults},
             {"workload": "files/client", "commands": commands, **vaults},
@@ -165,8 +169,9 @@ class Scenario:
         assert self.drkit("restore", "--to", "live", "--only", "volumes/files/deleted", "--path", "deep")["verified"]
         assert old.run("media", "cd /deleted; test ! -e holes; readlink deep/link") == "/nowhere"
         old.run("mariadb", "mariadb -e 'drop database shop'")
+        old.run("postgres", f"{_PSQL} 'drop table pages'")
         old.run("notes", "sqlite3 /notes/db 'delete from notes'")
-        sources = ("volumes/files/deleted", "command/files/mariadb", "command/files/notes")
+        sources = ("volumes/files/deleted", "command/files/mariadb", "command/files/notes", "command/files/postgres")
         assert self.drkit("restore", "--to", "live", "--confirm", "lab", *(f"--only={name}" for name in sources))[
             "verified"
         ]

@@ -70,7 +70,7 @@ class VerifyConfig(Model):
     """Settings for ``drkit verify --deep``."""
 
     bin_dirs: list[Path] = []
-    """Further directories to search for the servers and clients of MariaDB, MySQL, MongoDB, Redis and Valkey."""
+    """Further directories to search for the servers and clients that load the dumps of ``command_sources``."""
     skip_restore: list[str] = []
     """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
 

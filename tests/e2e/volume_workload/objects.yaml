@@ -183,6 +183,39 @@ spec:
         readinessProbe: {tcpSocket: {port: 3306}, periodSeconds: 2}
         volumeMounts: [{name: data, mountPath: /var/lib/mysql}]
 ---
+# As in the official image, a temporary server creates the database. Without a probe, the pod is ready before that.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {namespace: files, name: postgres}
+spec:
+  selector: {matchLabels: {app: postgres}}
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {storageClassName: hcloud-volumes, accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
+  template:
+    metadata: {labels: {app: postgres}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers:
+      - name: postgres
+        image: "@IMAGE@"
+        imagePullPolicy: Never
+        command:
+        - sh
+        - -ec
+        - |
+          install -d -m 700 -o postgres "$PGDATA" /var/run/postgresql
+          set -- setpriv --reuid=postgres --regid=postgres --clear-groups
+          if [ ! -s "$PGDATA/PG_VERSION" ]; then
+            "$@" initdb -N -A trust -U shop
+            "$@" pg_ctl start -o '-F --listen_addresses='
+            createdb -U shop shop
+            "$@" pg_ctl stop
+          fi
+          exec "$@" postgres -F -h '*'
+        env: [{name: PGDATA, value: /var/lib/postgresql/data}, {name: POSTGRES_USER, value: shop}]
+        volumeMounts: [{name: data, mountPath: /var/lib/postgresql/data, subPath: pgdata}]
+---
 apiVersion: v1
 kind: Service
 metadata: {namespace: files, name: redis}

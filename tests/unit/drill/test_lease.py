@@ -236,7 +236,6 @@ def test_api_without_leases_is_an_error(api_server: MemoryApi) -> None:
         raise AssertionError
 
 
-@pytest.mark.usefixtures("isolated_child_processes")
 def test_lease_is_released_during_a_shutdown(api_server: MemoryApi) -> None:
     api = connect(api_server.access, FAIL_FAST_LIMITS)
     with acquire_lease(api, "restore", timing=QUICK):

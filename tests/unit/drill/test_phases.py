@@ -201,7 +201,6 @@ def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
     assert (after.when, after.healthy, after.message) == (AFTER, False, "node w1 is not ready")
 
 
-@pytest.mark.usefixtures("isolated_child_processes")
 @pytest.mark.parametrize(("failing_step", "message"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
 def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, failing_step: str, message: str) -> None:
     cluster = FakeCluster(FakeFault(failing_step=failing_step))

@@ -96,7 +96,6 @@ def test_command_on_a_replaced_primary_is_aborted(api: FakeKube) -> None:
         assert running.was_cut.wait(60)
 
 
-@pytest.mark.usefixtures("isolated_child_processes")
 def test_command_is_aborted_when_drkit_stops(api: FakeKube) -> None:
     with current_primary(api).kube.execute("postgres", "main-db-1", "postgres", ["psql"]) as running:
         assert isinstance(running, FakeExecution)

@@ -15,8 +15,6 @@ from drkit.steps.step import ConcurrencyLimit, StepCall
 from drkit.steps.step_results import StepResult
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan
 
-pytestmark = pytest.mark.usefixtures("isolated_child_processes")
-
 
 def _attempt(
     first: Callable[[StepCall], StepResult | None], second: Callable[[StepCall], StepResult | None]

@@ -45,7 +45,6 @@ from tests.support.restore.step_runner import FakeStep, make_backups, make_plan,
 
 Run = Callable[[StepCall], StepResult | None]
 
-pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
 _TIMEOUT = 20.0
 """Seconds to wait for something that should happen at once; only a failing test reaches this limit."""
