@@ -16,8 +16,9 @@ _MAX_CHANGES = 8
 def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:
     """Yield the outages, the changes, and last the problems."""
     verdict, findings = report.verdict, sorted(report.findings, key=lambda finding: finding.severity.rank)
-    for series in (series for series in verdict.series if series.kind != CONTROL):
-        yield f"{series.probe}: {f'down for {series.longest:.1f} s' if series.outages else 'no outage'}"
+    for probe in dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL):
+        longest = max(series.longest for series in verdict.series if series.probe == probe)
+        yield f"{probe}: {f'down for {longest:.1f} s' if longest else 'no outage'}"
     for ledger in verdict.ledgers:
         yield f"{ledger.probe}: {len(ledger.lost)} of {ledger.acknowledged} acknowledged writes lost"
     data = [finding.severity for finding in findings if finding.code == DATA]

@@ -36,7 +36,9 @@ _BAD_UPGRADE = """
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: docfast-staging, namespace: docfast-staging}
-spec: {template: {spec: {containers: [{name: added, image: missing, imagePullPolicy: Never}]}}}
+spec:
+  selector: {matchLabels: {app: docfast-staging}}
+  template: {spec: {containers: [{name: added, image: missing, imagePullPolicy: Never}]}}
 ---
 apiVersion: postgresql.cnpg.io/v1
 kind: ScheduledBackup
@@ -123,7 +125,6 @@ def test_k3s_upgrade_loses_the_coredns_patch(production: Production) -> None:
 def test_applied_file_is_isolated_and_its_broken_pod_is_named(production: Production, tmp_path: Path) -> None:
     (file := tmp_path / "upgrade.yaml").write_text(_BAD_UPGRADE)
     output = production.run("rehearse", "--apply", str(file), "--timeout", "20s", expect=20)
-    Path("/tmp/upg.out").write_text(output)
     assert "ErrImageNeverPull" in output
     assert "into-the-live-bucket could affect production" in output
     assert "lost patch" not in output

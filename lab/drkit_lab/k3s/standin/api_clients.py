@@ -6,6 +6,7 @@ import base64
 import hashlib
 import http.client
 import json
+import socket
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +18,8 @@ from .log import FatalError
 
 MERGE = "application/merge-patch+json"
 _JSON = "application/json"
+_USER_AGENT = f"k3s-supervisor@{socket.gethostname()}"
+"""Becomes the field manager of the stand-in's writes (k3s, pkg/util/client.go: GetUserAgent)."""
 _API_TIMEOUT_SECONDS = 15.0
 
 _TOKEN_PREFIX = "K10"  # noqa: S105 - not a secret
@@ -100,7 +103,7 @@ class NodeApiClient:
                 method,
                 path,
                 None if body is None else json.dumps(body),
-                {"Content-Type": content_type, "Accept": _JSON},
+                {"Content-Type": content_type, "Accept": _JSON, "User-Agent": _USER_AGENT},
             )
             response = connection.getresponse()
             content = response.read()
