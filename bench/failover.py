@@ -59,6 +59,7 @@ def measure(goal: str, runs_before: int, runs: int) -> FailoverReport:
         drills_before.measure(runs_before, reuse=True)
         if drills_before.unmeasured:
             sys.exit("\n".join(drills_before.unmeasured))
+        drills_before.rest()
         subprocess.run([*harden, "--no-drills"], check=True)
     for name in SCENARIOS:
         shorten_scenario(config, name, _SHORT_FAULT)

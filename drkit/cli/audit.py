@@ -119,7 +119,7 @@ def harden(
         raise UsageError("expected either --failover or --undo")
     if failover:
         goal = try_parse_duration(failover)
-        if not goal or goal < 0:
+        if not goal:
             raise UsageError(f"invalid --failover {failover!r}", "use a time such as 15s")
         request = FailoverRequest(goal=goal, runs=0 if no_drills else repeat, plan=plan, forced=force or ())
         _harden_failover(config_file, request, confirm, as_json=as_json)

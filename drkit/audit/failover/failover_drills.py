@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from drkit.audit.failover.failover_report import (
-    StallResult,
-)
+from drkit.audit.failover.failover_report import StallResult
+from drkit.audit.failover.rollout import read_problems, wait_until_healthy
 from drkit.cluster.views.postgres_views import PostgresView
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.text_format import printable
 from drkit.drill.baseline import recent_verdicts
@@ -24,10 +23,7 @@ from drkit.drill.run_suite import DrillRequest, run_scenarios
 from drkit.drill.scenario_files import ScenarioFile, find_scenario, load_scenarios
 from drkit.drill.scenario_model import NodeSelector, Scenario, StallOptions
 from drkit.drill.target_cluster import DrillCluster
-from drkit.drill.verdict import (
-    LOST,
-    Verdict,
-)
+from drkit.drill.verdict import LOST, Verdict
 
 SCENARIOS = ("control-plane-down", "worker-down", "worker-with-primary-down")
 STALL = "node-stalls"
@@ -52,6 +48,17 @@ def last_drills(cluster: DrillCluster, runs: int, scenarios: Sequence[str] = SCE
     return [verdict for verdict in recent_verdicts(cluster.name, scenarios, runs) if verdict.started > since]
 
 
+def follow_primary(scenario: Scenario, servers: int) -> Scenario:
+    """Target the primary also on one of several servers. Otherwise a goal would pass without any failover."""
+    faults = []
+    for fault in scenario.faults:
+        target = fault.on
+        if servers > 1 and isinstance(target, NodeSelector) and target.node == "worker-with-primary":
+            target = target.model_copy(update={"node": "with-primary"})
+        faults.append(fault.model_copy(update={"on": target}))
+    return scenario.model_copy(update={"faults": faults})
+
+
 @dataclass
 class FailoverDrills:
     """Runs drills one after the other, and collects why some gave no result."""
@@ -61,31 +68,41 @@ class FailoverDrills:
     reporter: Reporter
     unmeasured: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
-    _rested_at: float = 0.0
+    _problems_before: set[str] | None = None
+    """What was unhealthy before the last drill; None once the cluster has rested."""
 
     def measure(self, runs: int, *, reuse: bool) -> list[Verdict]:
         """Return this many valid runs of each scenario that applies. With ``reuse``, recent ones count."""
         verdicts = []
         for entry, scenario in load_scenarios(find_scenario(name, self.cluster.config_file) for name in SCENARIOS):
-            verdicts += self._repeat(
-                entry, scenario, runs, last_drills(self.cluster, runs, [entry.name]) if reuse else []
-            )
+            recent = last_drills(self.cluster, runs, [entry.name]) if reuse else []
+            verdicts += self._repeat(entry, follow_primary(scenario, len(self.cluster.servers)), runs, recent)
         if not verdicts:
-            self.unmeasured.append("no drill gave a result")
+            self.unmeasured += ["no drill gave a result", *self.skipped]
         return verdicts
 
     def measure_stall(self, seconds: float) -> StallResult | None:
-        """Stall the primary's node, or a worker if there is no database."""
+        """Stall the primary's node, or another if there is no database."""
         ((entry, scenario),) = load_scenarios([find_scenario(STALL, self.cluster.config_file)])
         changes: dict[str, object] = {"options": StallOptions(seconds=seconds)}
         if not PostgresView.read_all(self.cluster.kube):
-            changes["on"] = NodeSelector(node="worker")
+            changes["on"] = NodeSelector(
+                node="worker" if len(self.cluster.nodes) > len(self.cluster.servers) else "any"
+            )
         faults = [fault.model_copy(update=changes) for fault in scenario.faults]
         verdicts = self._repeat(entry, scenario.model_copy(update={"faults": faults}), 1, [])
         if not verdicts:
             self.unmeasured.append(f"the price: {STALL} gave no result")
         reactions = tuple(reason for verdict in verdicts for reason in verdict.reasons)
         return StallResult(seconds=seconds, reactions=reactions) if verdicts else None
+
+    def rest(self) -> None:
+        """Wait until the last drill has no more effects. A restarted k3s replaces pods after it looked healthy."""
+        if self._problems_before is not None:
+            with self.reporter.task("cooling down"), suppress(SourceFailed):  # the next step names the problem
+                process.pause(self.cluster.config.drills.cooldown)
+                wait_until_healthy(self.cluster, self._problems_before)
+        self._problems_before = None
 
     def _repeat(self, entry: ScenarioFile, scenario: Scenario, runs: int, verdicts: list[Verdict]) -> list[Verdict]:
         counts = Counter(verdict.name for verdict in verdicts)
@@ -107,13 +124,13 @@ class FailoverDrills:
         return verdicts
 
     def _run(self, entry: ScenarioFile, scenario: Scenario) -> SuiteResult:
-        process.pause(max(0.0, self._rested_at - time.monotonic()))
+        self.rest()
+        problems = set(read_problems(self.cluster))
         request = DrillRequest(suite=NIGHTLY, forced=self.forced)  # like a night, it does not judge by the goals
         result = run_scenarios(self.cluster, [(entry, scenario)], request, self.reporter)
         self.skipped += [f"{gap.scenario}: {gap.reason}" for gap in result.not_run if gap.state == SKIPPED]
         for verdict in result.verdicts:
-            self._rested_at = time.monotonic() + self.cluster.config.drills.cooldown
-            self.reporter.note(
-                printable(f"{verdict.name}: {'; '.join([*verdict.reasons[:1], *impact_lines(verdict)])}")
-            )
+            self._problems_before = problems
+            summary = "; ".join([*verdict.reasons[:1], *impact_lines(verdict)])
+            self.reporter.note(printable(f"{verdict.name}: {summary}"))
         return result

@@ -18,9 +18,7 @@ from drkit.audit.failover.machine_settings import (
 from drkit.audit.failover.object_edits import ObjectEdit, OriginalFields, plan_edits
 from drkit.audit.failover.object_tuning import tune_objects
 from drkit.audit.failover.profiles import PROFILES, FailoverProfile, SettingChange
-from drkit.audit.failover.rollout import (
-    RolloutStep,
-)
+from drkit.audit.failover.rollout import RolloutStep
 from drkit.audit.k3s_servers import read_k3s_args
 from drkit.audit.node_loss_timing import grace_period
 from drkit.cluster import addons
@@ -38,10 +36,7 @@ from drkit.drill.preconditions import is_same_machine, unfinished_restores
 from drkit.drill.request_paths import find_backend
 from drkit.drill.snapshot import SNAPSHOT_VIEWS
 from drkit.drill.target_cluster import DrillCluster
-from drkit.drill.verdict import (
-    BALANCER,
-    DETECTION,
-)
+from drkit.drill.verdict import BALANCER, DETECTION
 from drkit.providers.power_control import BalancerCheck
 
 
@@ -77,10 +72,14 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
     )
     first, last = node_steps(cluster, section.nodes)
     checks = slow_checks(cluster, section.balancer)
-    objects = _object_steps(cluster, config.model_copy(update={"failover": section}), own)
+    hardened = config.model_copy(update={"failover": section})
+    steps = [*first, *_object_steps(cluster, hardened, own), *balancer_steps(cluster, checks), *last]
+    if last:  # a starting server applies its manifests again, which reverts patches
+        reapply = partial(apply_declared_patches, cluster.kube, hardened.all_patches)
+        steps.append(RolloutStep("the patches that k3s has reverted", reapply, tuple))
     return FailoverPlan(
         section=section,
-        steps=[*first, *objects, *balancer_steps(cluster, checks), *last],
+        steps=steps,
         lines=[
             *(_node_lines(snapshot, section.nodes) if section.nodes and (first or last) else ()),
             *(_balancer_line(old, new) for old, new in checks),
@@ -160,7 +159,8 @@ def _node_lines(snapshot: AuditSnapshot, timing: NodeTiming) -> Iterator[Setting
         subject=f"k3s on {', '.join(node.name for node in snapshot.servers)}",
         change=f"node-monitor-grace-period {grace_period(snapshot).seconds:g} -> {timing.grace} s, period 1 s",
         shortens=DETECTION,
-        price=f"a node that stalls or restarts k3s for over {timing.tolerance:g} s may lose its traffic and primary",
+        price=f"a node that stalls or restarts k3s for over {timing.tolerance:g} s may lose its traffic and primary;"
+        " this restart reverts edits of k3s's own objects, such as CoreDNS, that drkit.yaml does not declare",
     )
 
 

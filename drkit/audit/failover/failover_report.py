@@ -16,18 +16,11 @@ from drkit.common.pages import render_page
 from drkit.common.text_format import format_table, printable
 from drkit.common.values import Value
 from drkit.drill.resolved_scenario import HTTP, REDUNDANT, SQL_WRITE
-from drkit.drill.verdict import (
-    EXCEEDED,
-    INVALID,
-    LOST,
-    PASSED,
-    ProbeSeries,
-    Verdict,
-)
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, ProbeSeries, Verdict
 
 WRITE_ALLOWANCE = 5.0
 """How many seconds more than the goal writes may take, since they also wait for replication."""
-_REQUIRED_SHARE = 0.8
+_RUNS_PER_MISS = 5
 
 
 class FailoverRun(Value):
@@ -80,11 +73,11 @@ def _longest(series: Sequence[ProbeSeries]) -> float | None:
     return max(seconds, default=0.0) if series else None
 
 
-def too_slow(runs: Sequence[FailoverRun], goal: float) -> list[FailoverRun]:
-    """Return the last slow run of each drill that was within the goal in fewer than four of five runs."""
-    total, within = Counter(run.drill for run in runs), Counter(run.drill for run in runs if run.is_within(goal))
+def too_slow(runs: Sequence[FailoverRun], goal: float, planned: int = 1) -> list[FailoverRun]:
+    """Return the last slow run of each drill that misses the goal in over a fifth of its planned runs."""
+    total, misses = Counter(run.drill for run in runs), Counter(run.drill for run in runs if not run.is_within(goal))
     slow = {run.drill: run for run in runs if not run.is_within(goal)}
-    return [run for drill, run in slow.items() if within[drill] / total[drill] < _REQUIRED_SHARE]
+    return [run for drill, run in slow.items() if misses[drill] * _RUNS_PER_MISS > max(total[drill], planned)]
 
 
 class StallResult(Value):
@@ -187,8 +180,11 @@ def render_result(report: FailoverReport) -> list[str]:
     if report.applied:
         lines += [
             "next: drkit.yaml and the nodes have changed: drkit keys export; drkit backup",
+            "next: renew the nightly baseline: drkit drill run --suite nightly; drkit drill accept",
             "to revert: drkit harden --undo",
         ]
+    elif report.changes:
+        lines.append("no setting was changed")
     return [printable(line) for line in lines]
 
 

@@ -10,27 +10,11 @@ from pathlib import Path
 
 from drkit.audit.failover.failover_drills import SCENARIOS, FailoverDrills, last_drills, require_allowed
 from drkit.audit.failover.failover_plan import plan_failover
-from drkit.audit.failover.failover_report import (
-    FailoverReport,
-    FailoverRun,
-    render_picture,
-    too_slow,
-)
-from drkit.audit.failover.machine_settings import (
-    balancer_steps,
-    check_subject,
-    node_steps,
-    without_lost_agents,
-)
+from drkit.audit.failover.failover_report import FailoverReport, FailoverRun, render_picture, too_slow
+from drkit.audit.failover.machine_settings import balancer_steps, check_subject, node_steps, without_lost_agents
 from drkit.audit.failover.object_edits import OriginalFields
 from drkit.audit.failover.profiles import PROFILES, choose_profile
-from drkit.audit.failover.rollout import (
-    RolloutReverted,
-    RolloutStep,
-    read_problems,
-    roll_back,
-    roll_out,
-)
+from drkit.audit.failover.rollout import RolloutReverted, RolloutStep, read_problems, roll_back, roll_out
 from drkit.cluster import addons
 from drkit.cluster.declared_patches import DRIFTED, check_patches, select_drifted
 from drkit.cluster.lease import acquire_lease
@@ -48,10 +32,7 @@ from drkit.drill.baseline import DrillBaseline, accept_baseline, baseline_file
 from drkit.drill.refusals import check_forceable
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 from drkit.drill.undo_drills import api_is_up, lock_drills
-from drkit.drill.verdict import (
-    PASSED,
-    Verdict,
-)
+from drkit.drill.verdict import PASSED, Verdict
 from drkit.providers.power_control import BalancerCheck
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import read_own_config
@@ -99,7 +80,7 @@ def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> Failove
         require_allowed(cluster)
     verdicts, declared = last_drills(cluster, request.runs or _RECENT_RUNS), cluster.config.failover
     runs, current = tuple(map(FailoverRun.of, verdicts)), declared.profile if declared else ""
-    missed = bool(too_slow(runs, request.goal))
+    missed = bool(too_slow(runs, request.goal, request.runs))
     report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current, before=runs)
     if not missed and {verdict.scenario for verdict in verdicts} == set(SCENARIOS):
         return report
@@ -123,7 +104,7 @@ def harden_failover(
         return preview.replace(applied=bool(preview.changes) and _apply(cluster, preview, reporter))
     drills = FailoverDrills(cluster, request.forced, reporter)
     # A hardened cluster that was too slow is measured again: the user may have applied the diffs since.
-    is_outdated = bool(cluster.config.failover and too_slow(preview.before, request.goal))
+    is_outdated = bool(cluster.config.failover and too_slow(preview.before, request.goal, request.runs))
     verdicts = drills.measure(request.runs, reuse=not is_outdated)
     if drills.unmeasured:
         raise PreflightFailed(
@@ -131,8 +112,10 @@ def harden_failover(
             "no setting was changed; --force overrides a check, and drills.database chooses one database",
         )
     report = preview.replace(before=tuple(map(FailoverRun.of, verdicts)))
-    if report.changes and too_slow(report.before, request.goal) and _apply(cluster, report, reporter):
-        report = report.replace(applied=True)
+    if report.changes and too_slow(report.before, request.goal):
+        drills.rest()
+        report = report.replace(applied=_apply(cluster, report, reporter))
+    if report.applied:
         drills.cluster = replace(cluster, config=load_config(cluster.config_file))
         verdicts = drills.measure(request.runs, reuse=False)
     return _conclude(drills, report.replace(after=tuple(map(FailoverRun.of, verdicts))), request.runs)
@@ -175,9 +158,13 @@ def _apply(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) ->
         # Declared first: after a crash, `drkit harden` completes the changes, and `--undo` reverts them.
         _declare(cluster, plan.section)
         unchanged = baseline.read()
-        baseline.write(unchanged.replace(settings_changed=SystemClock().now()))
+        # The old windows would hide a regression, and raise an alarm about the stated price.
+        baseline.write(DrillBaseline(settings_changed=SystemClock().now()))
         try:
             roll_out(cluster, plan.steps, reporter)
+        except KeyboardInterrupt:
+            reporter.warn("partly applied: the next drkit harden, also a scheduled one, continues; --undo reverts")
+            raise
         except DrkitError as error:
             _declare(cluster, cluster.config.failover)
             if isinstance(error, RolloutReverted):

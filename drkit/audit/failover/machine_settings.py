@@ -14,9 +14,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
-from drkit.audit.failover.rollout import (
-    RolloutStep,
-)
+from drkit.audit.failover.rollout import RolloutStep
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_matching_files, read_output
@@ -75,7 +73,8 @@ class _NodeFiles:
             if timing and timing.lease:
                 self._await_heartbeat(timing.heartbeat)
 
-        return [RolloutStep(f"k3s on {self._node.name}", apply, partial(self._install, current))]
+        revert = partial(self._install, current)
+        return [RolloutStep(f"k3s on {self._node.name}", apply, revert, sets_grace=self.manager in paths)]
 
     def _install(self, files: _Files) -> None:
         read_output(self._node, ["touch", _RESTART_MARKER])

@@ -23,14 +23,7 @@ from drkit.cluster.views.view import ObjectView
 from drkit.cluster.views.workload_views import DaemonSetView, DeploymentView, WorkloadView
 from drkit.common.config.time_formats import try_parse_duration
 from drkit.common.values import Ref
-from drkit.drill.verdict import (
-    DETECTION,
-    ENDPOINTS,
-    LEASE,
-    PROMOTION,
-    RECONNECTION,
-    RESCHEDULING,
-)
+from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING
 
 _HOSTNAME = "kubernetes.io/hostname"
 _READINESS = {"periodSeconds": 5, "failureThreshold": 2}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.common.clock import SystemClock
@@ -17,6 +17,8 @@ from drkit.drill.target_cluster import DrillCluster
 
 HEALTHY_SECONDS, STABLE_SECONDS = 300.0, 6.0
 """How long the cluster may take to become healthy, and how long it must stay so: controllers react with a delay."""
+_ELECTION_FACTOR = 5
+"""No status changes until a restarted controller manager has been elected, which takes 15 s."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,8 @@ class RolloutStep:
     subject: str
     apply: Callable[[], object]
     revert: Callable[[], object]
+    _: KW_ONLY
+    sets_grace: bool = False
 
 
 class RolloutReverted(SourceFailed):
@@ -44,10 +48,10 @@ def roll_out(cluster: DrillCluster, steps: Sequence[RolloutStep], reporter: Repo
         try:
             with reporter.task(f"changing {step.subject}"):
                 step.apply()
-                wait_until_healthy(cluster, known)
+                wait_until_healthy(cluster, known, after_election=step.sets_grace)
         except DrkitError as error:
             reporter.warn(f"{step.subject}: {error.message}")
-            reverts = [RolloutStep(done.subject, done.revert, done.apply) for done in reversed(steps[:count])]
+            reverts = [replace(done, apply=done.revert) for done in reversed(steps[:count])]
             roll_back(cluster, reverts, known, reporter)
             hint = "all changes of this run were reverted; fix the cause, or choose a longer goal"
             raise RolloutReverted(f"{step.subject}: {error.message}", hint) from error
@@ -64,7 +68,7 @@ def roll_back(cluster: DrillCluster, steps: Sequence[RolloutStep], known: set[st
                     f"{step.subject} was NOT reverted: {error.message}", "drkit harden --undo"
                 ) from error
             try:
-                wait_until_healthy(cluster, known)
+                wait_until_healthy(cluster, known, after_election=step.sets_grace)
             except SourceFailed as error:
                 reporter.warn(error.message)
                 known = set(read_problems(cluster))
@@ -87,17 +91,17 @@ def read_problems(cluster: DrillCluster) -> dict[str, str]:
     return problems
 
 
-def wait_until_healthy(cluster: DrillCluster, known: set[str]) -> None:
+def wait_until_healthy(cluster: DrillCluster, known: set[str], *, after_election: bool = False) -> None:
     """Wait until only the ``known`` subjects have had problems for a while, or raise ``SourceFailed``."""
     last_problem, since = "", time.monotonic()
+    earliest = since + (_ELECTION_FACTOR * STABLE_SECONDS if after_election else 0.0)
 
     def check() -> None:
         nonlocal last_problem, since
-        if problems := [
-            text for subject, text in read_problems(cluster).items() if not subject or subject not in known
-        ]:
+        problems = [text for subject, text in read_problems(cluster).items() if not subject or subject not in known]
+        if problems:
             last_problem, since = "; ".join(first_lines(problems, 3)), time.monotonic()
-        if problems or time.monotonic() - since < STABLE_SECONDS:
+        if problems or time.monotonic() < max(earliest, since + STABLE_SECONDS):
             raise NotReady(last_problem)
 
     wait_for("a healthy cluster", check, seconds=HEALTHY_SECONDS, interval=STABLE_SECONDS / 2, error=SourceFailed)

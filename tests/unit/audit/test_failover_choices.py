@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from drkit.audit.failover.failover_drills import follow_primary
 from drkit.audit.failover.failover_report import FailoverRun, too_slow
 from drkit.audit.failover.object_edits import find_owner
 from drkit.audit.failover.object_tuning import tune_objects
@@ -41,6 +42,13 @@ def test_goal_must_be_met_in_four_of_five_runs() -> None:
     good = FailoverRun.of(example.passed()).replace(pages=15, writes=20)
     assert not too_slow([*[good] * 4, good.replace(pages=40)], 15)
     assert too_slow([*[good] * 3, good.replace(pages=15.2), good.replace(writes=20.2)], 15)
+    assert not too_slow([good, good.replace(pages=40)], 15, planned=5), "an interrupted series is continued"
+
+
+@pytest.mark.parametrize(("servers", "target"), [(1, "worker-with-primary"), (3, "with-primary")])
+def test_primary_on_a_server_is_drilled_if_the_api_survives(servers: int, target: str) -> None:
+    (fault,) = follow_primary(load_scenario(bundled_dir() / "worker-with-primary-down.yaml"), servers).faults
+    assert fault.on.model_dump()["node"] == target
 
 
 def test_three_servers_with_an_old_operator_and_a_tuned_pooler() -> None:
