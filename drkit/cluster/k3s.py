@@ -31,6 +31,8 @@ API_PORT = 6443
 CLIENT_PORT = 6444
 """The default ``lb-server-port``: the loopback port of an agent's proxy to the API server."""
 SERVER_UNIT, AGENT_UNIT = "k3s", "k3s-agent"
+HEARTBEAT_DROP_IN = "agent/etc/kubelet.conf.d/zz-drkit-failover.conf"
+"""In the data directory of each node after ``drkit harden --failover``. It sorts after the user's drop-ins."""
 PACKAGED_CHART = r"static/charts/(traefik|traefik-crd|gateway-api-crd)-v?\d"
 """A regular expression for the charts that k3s ships. It also serves the user's charts from ``server/static``."""
 

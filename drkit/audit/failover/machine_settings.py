@@ -32,8 +32,6 @@ from drkit.drill.target_cluster import DrillCluster
 from drkit.providers.power_control import BalancerCheck
 
 KUBELET_DROP_INS_SINCE = (1, 32, 0)
-_FILE_STEM = "zz-drkit-failover"
-"""Sorts after the user's drop-ins."""
 _HEADER = "# Written by drkit harden, from failover.nodes in drkit.yaml.\n"
 _MANAGER_OPTION = "kube-controller-manager-arg"
 _RESTART_MARKER = "/run/drkit-failover-restart"
@@ -52,8 +50,8 @@ class _NodeFiles:
         self._api, self._node = cluster.fail_fast_api, cluster.nodes[name]
         self._unit = k3s.SERVER_UNIT if name in cluster.servers else _find_agent_unit(self._node)
         settings = read_k3s_settings(self._node, self._unit)
-        self.kubelet = f"{settings.data_directory}/agent/etc/kubelet.conf.d/{_FILE_STEM}.conf"
-        self.manager = f"{settings.config}.d/{_FILE_STEM}.yaml"
+        self.kubelet = f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"
+        self.manager = f"{settings.config}.d/zz-drkit-failover.yaml"
         self._current = read_matching_files(self._node, [self.kubelet, self.manager, _RESTART_MARKER])
 
     @property
@@ -150,7 +148,9 @@ def without_lost_agents(cluster: DrillCluster, reporter: Reporter) -> DrillClust
 def require_configurable(cluster: DrillCluster, nodes: Iterable[NodeView]) -> None:
     """Raise ``PreflightFailed`` unless the drop-ins would take effect on all nodes."""
     if missing := [node.name for node in nodes if node.name not in cluster.nodes]:
-        raise PreflightFailed(f"no SSH access configured for node {', '.join(missing)}", "see cluster.servers")
+        raise PreflightFailed(
+            f"no SSH access to node {', '.join(missing)}", "the grace period needs all nodes: drkit check"
+        )
     for name in cluster.servers:
         units = read_matching_files(cluster.nodes[name], k3s.unit_paths(k3s.SERVER_UNIT))
         if any(fields.flag_values(k3s.parse_service(units, k3s.SERVER_UNIT).argv, _MANAGER_OPTION)):

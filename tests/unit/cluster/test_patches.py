@@ -34,7 +34,7 @@ from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.values import to_document
-from drkit.sources.objects.restore.object_steps import reapply_patches
+from drkit.sources.objects.restore.object_steps import reapply_patches, try_patches
 from tests.support import ROOT
 from tests.support.audit.reference_cluster import hardened
 from tests.support.kube.api_field_ownership import FieldOwnership
@@ -181,6 +181,15 @@ def test_fields_of_other_managers_conflict_without_take_over(api_server: MemoryA
 def test_fields_applied_by_a_restore_do_not_conflict(api_server: MemoryApi, api: HttpApi) -> None:
     set_field_manager(api_server, "drkit")
     assert apply_declared_patches(api, patches(replicas_patch()))[0].state == APPLIED
+
+
+def test_failover_settings_of_missing_objects_do_not_stop_a_restore(api: HttpApi) -> None:
+    declared = patches(replicas_patch(name="absent"), replicas_patch() | {"kind": "Unheard"}, replicas_patch())
+    assert try_patches(api, declared) == [
+        "Deployment kube-system/absent: object not found",
+        "the cluster does not serve Unheard in apps/v1",
+    ]
+    assert check_patches(api, declared[2:])[0].state == UNCHANGED
 
 
 def test_restore_takes_over_fields_and_fails_on_missing_objects(api_server: MemoryApi, api: HttpApi) -> None:

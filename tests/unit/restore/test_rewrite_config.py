@@ -441,3 +441,11 @@ def test_backup_parser_reads_the_same_settings_from_rewritten_files() -> None:
     settings = k3s.parse_settings({path: file.content for path, file in setup.files.items()})
     assert settings == setup.settings
     assert settings.cluster_init
+
+
+def test_additional_agent_of_a_hardened_cluster_gets_its_heartbeat() -> None:
+    heartbeat, grace = f"{k3s.DATA_DIRECTORY}/{k3s.HEARTBEAT_DROP_IN}", f"{CONFIG}.d/zz-drkit-failover.yaml"
+    files = {heartbeat: "nodeLeaseDurationSeconds: 4\n", grace: "kube-controller-manager-arg+: [a=b]\n"}
+    server = make_old_node("srv1", "10.0.0.2", **files)
+    assert {path: file_text(rewrite_node(server), path) for path in files} == files
+    assert file_text(rewrite_node(OldNode("neww"), AGENT, (server, FIRST)), heartbeat) == files[heartbeat]

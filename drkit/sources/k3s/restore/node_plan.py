@@ -73,6 +73,7 @@ class NodeRestorer(Restorer):
         if draft.mode is RestoreMode.ETCD:
             datastore = DatastoreDetails.of(draft.sources[DATASTORE]).datastore
         draft.machines = _choose_machines(draft)
+        _check_failover_placement(draft)
         files = {machine: _choose_files(draft, machine) for machine in draft.machines}
         if datastore:
             _check_server_count(draft, datastore)
@@ -191,6 +192,12 @@ def _choose_files(draft: PlanDraft, machine: PlannedMachine) -> str:
             draft.warn(f"{machine.name}: {reason}; it is set up like {template}")
             return other.name
     return ""
+
+
+def _check_failover_placement(draft: PlanDraft) -> None:
+    agents = sum(machine.role == "agent" for machine in draft.machines)
+    if draft.config.failover and agents <= 1 < len(_old_node_names(draft)[1]):
+        draft.warn("pods may stay pending, including CoreDNS: drkit harden --failover has placed them on two agents")
 
 
 def _check_server_count(draft: PlanDraft, datastore: DatastoreType) -> None:

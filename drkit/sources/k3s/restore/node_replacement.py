@@ -148,7 +148,17 @@ def inherited_files(
     if _protects_kernel_defaults(editor, referenced.values()):
         restored[KERNEL_PARAMETERS_PATH] = NodeFile(_KERNEL_PARAMETERS, 0o644, overwrite=False)
         notes.append(f"protect-kernel-defaults needs kernel parameters: they are set from {KERNEL_PARAMETERS_PATH}")
-    return tokens | referenced | restored, notes
+    return _shared_heartbeat(rebuild, settings) | tokens | referenced | restored, notes
+
+
+def _shared_heartbeat(rebuild: RebuildSettings, settings: k3s.K3sSettings) -> dict[str, NodeFile]:
+    """Return another node's fast heartbeat. Hardened servers would keep marking a node without it as lost."""
+    return {
+        f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}": file
+        for old, _ in rebuild.pairs
+        for path, file in old.files.items()
+        if path.endswith(k3s.HEARTBEAT_DROP_IN)
+    }
 
 
 def _protects_kernel_defaults(editor: K3sConfigEditor, referenced: Iterable[NodeFile]) -> bool:

@@ -10,7 +10,7 @@ from drkit.cluster.declared_patches import apply_declared_patches, select_drifte
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_items
 from drkit.common.config.patch_section import ChartPatch, ObjectPatch
-from drkit.common.errors import RestoreFailed, TargetNotEmpty
+from drkit.common.errors import ConfigurationError, RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -190,7 +190,12 @@ class ApplyPatches(Step):
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> None:
-        reapply_patches(admin_api(call), call.context.config.all_patches)
+        api, config = admin_api(call), call.context.config
+        # Merged with those of `failover`, the user's patches keep their numbers.
+        count = len(config.patches)
+        reapply_patches(api, config.all_patches[:count])
+        for reason in try_patches(api, config.all_patches[count:]):
+            call.warn(f"a setting of drkit harden --failover was not applied: {reason}")
 
 
 class VerifiedObjects(StepResult):
@@ -381,3 +386,14 @@ def reapply_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -
     for result in select_drifted(results):
         raise RestoreFailed(f"patches[{result.number}]: {result.subject}: {result.reason}")
     return [result.subject for result in results]
+
+
+def try_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> list[str]:
+    """Apply patches that must not stop a restore, and return the failures. A point may be older than their objects."""
+    failures = []
+    for patch in patches:
+        try:
+            reapply_patches(api, [patch])
+        except (ConfigurationError, RestoreFailed) as error:
+            failures.append(error.message.removeprefix("patches[0]: "))
+    return failures
