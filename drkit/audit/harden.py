@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from drkit.audit.failover.machine_settings import balancer_steps, node_steps, require_configurable, slow_checks
+from drkit.audit.failover.machine_settings import (
+    balancer_steps,
+    node_steps,
+    require_configurable,
+    require_own_project,
+    slow_checks,
+    without_lost_agents,
+)
 from drkit.audit.failover.rollout import roll_out
 from drkit.cluster import addons, lease
 from drkit.cluster.declared_patches import (
@@ -67,15 +74,16 @@ def _reconcile_machines(
     cluster: DrillCluster, declared: FailoverConfig, reporter: Reporter, *, plan: bool
 ) -> tuple[PatchResult, ...]:
     """Give new and rebuilt nodes and load balancers the settings for a fast failover."""
-    first, last = node_steps(cluster, declared.nodes)
-    steps, number = (
-        [*first, *balancer_steps(cluster, slow_checks(cluster, declared.balancer)), *last],
-        len(cluster.config.all_patches),
-    )
+    reachable, number = without_lost_agents(cluster, reporter), len(cluster.config.all_patches)
+    first, last = node_steps(reachable, declared.nodes)
+    steps = [*first, *balancer_steps(cluster, slow_checks(cluster, declared.balancer)), *last]
     if not steps:
         return (PatchResult(number, "the failover settings of nodes and load balancer", UNCHANGED),)
     if not plan:
-        require_configurable(cluster, NodeView.read_all(cluster.kube))
+        nodes = NodeView.read_all(cluster.kube)
+        require_own_project(cluster, nodes)
+        if any(step.sets_grace for step in steps):  # the replacement of a lost agent must not wait for that agent
+            require_configurable(reachable, nodes)
         with lease.acquire_lease(cluster.fail_fast_api, "harden", on_wait=reporter.note):
             roll_out(cluster, steps, reporter)
     return tuple(PatchResult(number, step.subject, DRIFTED if plan else APPLIED) for step in steps)

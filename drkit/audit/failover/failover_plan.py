@@ -13,10 +13,11 @@ from drkit.audit.failover.machine_settings import (
     check_subject,
     node_steps,
     require_configurable,
+    require_own_project,
     slow_checks,
 )
 from drkit.audit.failover.object_edits import ObjectEdit, OriginalFields, plan_edits
-from drkit.audit.failover.object_tuning import tune_objects
+from drkit.audit.failover.object_tuning import find_objection, tune_objects
 from drkit.audit.failover.profiles import PROFILES, FailoverProfile, SettingChange
 from drkit.audit.failover.rollout import RolloutStep
 from drkit.audit.k3s_servers import read_k3s_args
@@ -26,13 +27,13 @@ from drkit.cluster.declared_patches import apply_declared_patches, select_drifte
 from drkit.cluster.kube import fields
 from drkit.cluster.views.data_views import LeaseView
 from drkit.cluster.views.network_views import IngressView
-from drkit.cluster.views.workload_views import WorkloadView
+from drkit.cluster.views.workload_views import AutoscalerView, WorkloadView
 from drkit.common.clock import SystemClock
 from drkit.common.config.failover_section import FailoverConfig, NodeTiming
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import merge_patches, object_key
 from drkit.common.errors import PreflightFailed, SourceFailed
-from drkit.drill.preconditions import is_same_machine, unfinished_restores
+from drkit.drill.preconditions import unfinished_restores
 from drkit.drill.request_paths import find_backend
 from drkit.drill.snapshot import SNAPSHOT_VIEWS
 from drkit.drill.target_cluster import DrillCluster
@@ -61,8 +62,7 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
     """
     config, snapshot = cluster.config, _read_snapshot(cluster)
     backends = {check.url: find_backend(snapshot, check.url) for check in config.health}
-    leased = [database.ref for database in snapshot.postgres if LeaseView.read(cluster.kube, database.ref)]
-    edits = list(plan_edits(cluster.kube, tune_objects(snapshot, profile, [*filter(None, backends.values())], leased)))
+    edits, left_out = _plan_objects(cluster, snapshot, profile, [*filter(None, backends.values())])
     own = [edit for edit in edits if not edit.owner]
     section = FailoverConfig(
         profile=profile.name,
@@ -86,10 +86,24 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
             *(line for edit in edits for line in _edit_lines(edit)),
         ],
         diffs=[edit.diff for edit in edits if edit.owner],
-        notes=list(_find_limits(snapshot, section, backends)),
+        notes=[*left_out, *_find_limits(snapshot, section, backends)],
         objects=[edit.original for edit in own],
         checks=[old for old, _ in checks],
     )
+
+
+def _plan_objects(
+    cluster: DrillCluster, snapshot: AuditSnapshot, profile: FailoverProfile, backends: Sequence[WorkloadView]
+) -> tuple[list[ObjectEdit], list[str]]:
+    """Return the edits, and a note for each change that is left out."""
+    leased = [database.ref for database in snapshot.postgres if LeaseView.read(cluster.kube, database.ref)]
+    autoscalers, tunings, notes = AutoscalerView.read_all(cluster.kube), [], []
+    for tuning in tune_objects(snapshot, profile, backends, leased):
+        if objection := find_objection(tuning, autoscalers):
+            notes.append(f"{tuning.target.subject}: left out, because {objection}: {tuning.change}")
+        else:
+            tunings.append(tuning)
+    return list(plan_edits(cluster.kube, tunings)), notes
 
 
 def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
@@ -99,14 +113,7 @@ def _read_snapshot(cluster: DrillCluster) -> AuditSnapshot:
     if restores := unfinished_restores(snapshot):
         raise PreflightFailed(f"a restore is in progress: {restores[0]}", "finish it first")
     require_configurable(cluster, snapshot.nodes)
-    for node in snapshot.nodes:
-        power = cluster.power
-        if (
-            power
-            and power.has_server(node.name)
-            and not is_same_machine(node.all_addresses, power.addresses(node.name))
-        ):
-            raise PreflightFailed(f"{node.name} of {power.name} belongs to another cluster", "check drills.token")
+    require_own_project(cluster, snapshot.nodes)
     chosen = tuple(view for view in snapshot.postgres if cluster.config.drills.database in {None, str(view.ref)})
     arguments = {name: read_k3s_args(cluster.nodes[name]) for name in cluster.servers}
     return replace(snapshot, postgres=chosen, configured_args=arguments)
@@ -179,6 +186,8 @@ def _find_limits(
 ) -> Iterator[str]:
     if not _has_drop_ins(snapshot):
         yield f"k3s before 1.32 reads no kubelet drop-ins, so the shortest grace period is {PROFILES[0].nodes.grace} s"
+    if len(snapshot.servers) > 1 and section.nodes:
+        yield "the last servers restart under the short grace period, which may move their pods and a primary"
     if section.balancer is None:
         yield "the load balancer is not changed: drills.provider is not set"
     for url, workload in backends.items():

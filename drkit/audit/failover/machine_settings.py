@@ -28,6 +28,7 @@ from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.common.yaml_writer import dump_yaml
 from drkit.drill.faults.revert_timer import script_output
+from drkit.drill.preconditions import is_same_machine
 from drkit.drill.target_cluster import DrillCluster
 from drkit.providers.power_control import BalancerCheck
 
@@ -158,6 +159,15 @@ def require_configurable(cluster: DrillCluster, nodes: Iterable[NodeView]) -> No
                 f"{name}: --{_MANAGER_OPTION} on k3s's command line would override drkit's file",
                 f"move it from k3s.service to {k3s.CONFIG}",
             )
+
+
+def require_own_project(cluster: DrillCluster, nodes: Iterable[NodeView]) -> None:
+    """Raise ``PreflightFailed`` if the nodes' names would lead to the load balancer of another cluster."""
+    if (power := cluster.power) is None:
+        return
+    for node in nodes:
+        if power.has_server(node.name) and not is_same_machine(node.all_addresses, power.addresses(node.name)):
+            raise PreflightFailed(f"{node.name} of {power.name} belongs to another cluster", "check drills.token")
 
 
 def slow_checks(cluster: DrillCluster, timing: HealthCheckTiming | None) -> list[tuple[BalancerCheck, BalancerCheck]]:

@@ -20,7 +20,7 @@ from drkit.cluster.views.node_view import CONTROL_PLANE_LABEL, NodeView
 from drkit.cluster.views.pod_view import BudgetView
 from drkit.cluster.views.postgres_views import POOLER_LABEL, PoolerView, PostgresView
 from drkit.cluster.views.view import ObjectView
-from drkit.cluster.views.workload_views import DaemonSetView, DeploymentView, WorkloadView
+from drkit.cluster.views.workload_views import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView
 from drkit.common.config.time_formats import try_parse_duration
 from drkit.common.values import Ref
 from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING
@@ -70,6 +70,16 @@ def tune_objects(
             yield from _keep_pooler_redundant(snapshot, pooler)
     for operator in filter(is_operator, snapshot.active_workloads) if databases else ():
         yield from _keep_operator_leading(snapshot, operator, profile)
+
+
+def find_objection(tuning: Tuning, autoscalers: Sequence[AutoscalerView]) -> str:
+    """Return why a change is left to the user, or an empty string."""
+    target = tuning.target
+    if tuning.spec.keys() & {"replicas", "instances"} and any(scaler.scales(target) for scaler in autoscalers):
+        return "an autoscaler sets its replicas"  # a declared count would scale it down under load
+    if "template" in tuning.spec and isinstance(target, DeploymentView) and target.strategy == "Recreate":
+        return "its strategy Recreate would stop all its pods"
+    return ""
 
 
 def _pods(**pod_spec: Any) -> Object:

@@ -178,6 +178,7 @@ class DeploymentView(WorkloadView):
 
     resource = api_resource("apps/v1", "deployments", "Deployment")
 
+    strategy: str = at("spec.strategy.type", default="RollingUpdate")
     paused: bool = at("spec.paused", default=False)
     updated_replicas: int = at("status.updatedReplicas", default=0)
 
@@ -195,6 +196,18 @@ class DaemonSetView(WorkloadView):
 
     replicas: int = at("status.desiredNumberScheduled", default=0)
     ready_replicas: int = at("status.numberReady", default=0)
+
+
+class AutoscalerView(ObjectView):
+    """Sets the replicas of a workload or a Pooler."""
+
+    resource = api_resource("autoscaling/v2", "horizontalpodautoscalers", "HorizontalPodAutoscaler")
+
+    target_kind: str = at("spec.scaleTargetRef.kind", default="")
+    target_name: str = at("spec.scaleTargetRef.name", default="")
+
+    def scales(self, view: ObjectView) -> bool:
+        return (view.resource.kind, view.ref) == (self.target_kind, Ref(self.namespace, self.target_name))
 
 
 WORKLOAD_VIEWS = (DeploymentView, StatefulSetView, DaemonSetView)

@@ -21,9 +21,12 @@ from drkit.audit.failover import machine_settings, rollout
 from drkit.audit.failover.failover_drills import SCENARIOS, STALL
 from drkit.audit.failover.failover_report import FailoverReport
 from drkit.cli.main import app
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import update_config
+from drkit.common.config.sections import SshConfig
+from drkit.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
 from drkit.drill.cluster_health import HEALTH_VIEWS, find_problems
 from drkit.drill.pod_spread import read_spread, restore_spread
 from drkit.providers.hetzner.hetzner_power import HetznerPower
@@ -133,7 +136,7 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
             yield user
 
 
-def test_changes_are_planned_applied_kept_and_undone(owner: Owner) -> None:
+def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, before = owner.cluster, owner.state()
     plan = owner.run("harden", "--failover", "15s", "--plan", expect=23)
     assert plan.count("shortens: ") == plan.count("price: ") > 10
@@ -141,7 +144,10 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner) -> None:
     assert "not confirmed" in owner.run(*HARDEN[:-2], expect=2)
     assert owner.state() == before
 
+    accepted = (AcceptedOutages(drill="worker-down", probe="page", redundancy="", goal=15, seconds=(58,)),)
+    baseline_file("shop").write(DrillBaseline(outages=accepted))
     output = owner.run(*HARDEN)
+    assert baseline_file("shop").read().outages == ()
     assert list(dict.fromkeys(re.findall(r"changing k3s on ([\w-]+)", output))) == [*AGENTS, SERVER]
     after = owner.state()
     assert all("nodeLeaseDurationSeconds: 4" in after[name] for name in NAMES)
@@ -155,15 +161,18 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner) -> None:
     assert set(cluster.pod_nodes("kube-system")) == set(AGENTS)
     assert "nothing to change" in owner.run("harden", "--failover", "15s", "--plan")
 
-    # A node is reinstalled, and a deployment drops a setting.
+    # A node is reinstalled while another is lost, and a deployment drops a setting.
     shutil.rmtree(cluster.nodes[AGENTS[0]].path("/var/lib"))
     cluster.nodes[AGENTS[0]].path("/run/settings").unlink()
     cluster.api.patch(f"{CLUSTERS}/main-db", {"spec": {"primaryLease": None}})
     assert owner.run("harden", "--plan", expect=23).count("to be applied") == 2
-    owner.run("harden")
+    with monkeypatch.context() as patch:
+        patch.setitem(cluster.nodes, AGENTS[1], connect_node(AGENTS[1], "127.0.0.1", SshConfig(port=1)))
+        assert f"{AGENTS[1]} keeps its settings" in owner.run("harden")
     assert owner.state() == after
 
     output = owner.run(*UNDO)
+    assert baseline_file("shop").read().outages == accepted
     assert list(dict.fromkeys(re.findall(r"reverting k3s on ([\w-]+)", output))) == [SERVER, *AGENTS]
     assert owner.state() == before
     assert cluster.pod_nodes("cnpg-system") == AGENTS

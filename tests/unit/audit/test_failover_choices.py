@@ -9,8 +9,9 @@ import pytest
 from drkit.audit.failover.failover_drills import follow_primary
 from drkit.audit.failover.failover_report import FailoverRun, too_slow
 from drkit.audit.failover.object_edits import find_owner
-from drkit.audit.failover.object_tuning import tune_objects
+from drkit.audit.failover.object_tuning import find_objection, tune_objects
 from drkit.audit.failover.profiles import PROFILES, choose_profile
+from drkit.cluster.views.workload_views import AutoscalerView
 from drkit.common.config.failover_section import NodeTiming
 from drkit.drill.scenario_files import bundled_dir, load_scenario
 from tests.support.audit.reference_cluster import Objects, node, pooler, snapshot
@@ -79,3 +80,17 @@ def test_owner_is_recognized(metadata: dict[str, Any], owner: str) -> None:
 def test_worker_can_be_drilled_without_postgresql() -> None:
     scenario = load_scenario(bundled_dir() / "worker-down.yaml").without_database()
     assert ([probe.kind for probe in scenario.probes], scenario.invariants) == (["http", "kube-api"], ())
+
+
+def test_autoscaled_replicas_and_recreated_pods_are_left_alone() -> None:
+    def change(objects: Objects) -> None:
+        app, dns, _ = objects["deployments.apps"]
+        app["spec"]["strategy"], dns["spec"]["replicas"] = {"type": "Recreate"}, 1
+
+    cluster, target = snapshot(change), {"scaleTargetRef": {"kind": "Deployment", "name": "coredns"}}
+    autoscalers = [AutoscalerView.of({"metadata": {"namespace": "kube-system"}, "spec": target})]
+    tunings = tune_objects(cluster, PROFILES[-1], [route.workload for route in cluster.routes()], [])
+    assert {(tuning.target.name, tuning.change) for tuning in tunings if find_objection(tuning, autoscalers)} == {
+        ("coredns", "2 replicas"),
+        ("docfast", "require pods on two nodes"),
+    }
