@@ -173,14 +173,19 @@ def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -
     yield from _read_ledgers(cluster, plan, recorder)
     if PATCHES_KEPT in plan.drill.invariants:
         yield check_patch_survival(cluster.kube, cluster.config.all_patches, plan.applied_patches, recorder)
-    for database in sorted({ref for path in plan.paths.values() for ref in path.databases}):
-        with suppress(DrkitError):  # the wait then counts as part of the promotion
-            lease, now = LeaseView.read(cluster.kube, database), recorder.at()
-            if lease and lease.acquired and (SystemClock().now() - lease.acquired).total_seconds() < now:
-                yield ClusterChange(LEASE_ACQUIRED, str(database), timestamp=lease.acquired).to_event(now, within=now)
+    with suppress(DrkitError):  # the wait then counts as part of the promotion
+        yield from _acquired_leases(cluster, plan, recorder)
     for finding in revert_side_effects(cluster):
         details = {"message": finding.message, "severity": finding.severity.value}
         yield ClusterChange(LEFT_BEHIND, finding.subject, details).to_event(recorder.at())
+
+
+def _acquired_leases(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
+    databases = {ref for path in plan.paths.values() for ref in path.databases}
+    for lease in LeaseView.read_all(cluster.kube) if databases else ():  # a CronJob may list them, but not get them
+        now = recorder.at()
+        if lease.ref in databases and lease.acquired and (SystemClock().now() - lease.acquired).total_seconds() < now:
+            yield ClusterChange(LEASE_ACQUIRED, str(lease.ref), timestamp=lease.acquired).to_event(now, within=now)
 
 
 def _instance_clients(cluster: DrillCluster, plan: DrillPlan, ref: Ref, database: str) -> list[PodClient]:

@@ -83,4 +83,6 @@ def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
 
     result = run_until_valid(MAX_ATTEMPTS - 1)
     assert result.status in {PASSED, EXCEEDED}, f"{result.out}\n{result.err}"
+    (verdict,) = result.json()["verdicts"]
+    assert not verdict["harmed"], verdict["reasons"]
     driller.wait_until_healthy()
