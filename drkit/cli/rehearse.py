@@ -74,8 +74,8 @@ def rehearse(
     """
     if bool(context.invoked_subcommand) == bool(k3s or file):
         raise UsageError("expected either a command, or --k3s or --apply", "see: drkit rehearse --help")
-    if context.invoked_subcommand:  # options before the subcommand apply to it
-        context.default_map = {context.invoked_subcommand: {"config_file": config_file, "as_json": as_json}}
+    if context.invoked_subcommand:
+        _pass_common_options(context, context.invoked_subcommand, {"config_file": config_file, "as_json": as_json})
         return
     from drkit.cli.rehearse_output import format_upgrade
     from drkit.drill.upgrade.k3s_release import parse_release
@@ -201,6 +201,15 @@ def stop(
     elif not result.failed:
         print_line("no expired rehearsals" if expired else "nothing to remove")
     raise typer.Exit(result.exit_code)
+
+
+def _pass_common_options(context: typer.Context, command: str, common: dict[str, object]) -> None:
+    """Refuse any other option before the command, which would ignore it."""
+    for option in context.command.params:
+        source = context.get_parameter_source(option.name or "")
+        if option.name in context.params.keys() - common and source and source.name == "COMMANDLINE":
+            raise UsageError(f"unexpected {option.opts[0]} before {command}", f"see: drkit rehearse {command} --help")
+    context.default_map = {command: common}
 
 
 def _parse_seconds(option: str, text: str) -> float:

@@ -67,6 +67,7 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("teardown", "--plan", "--to", "a"),
         ("teardown", "--resume", "--to", "a"),
         ("rehearse", "stop"),
+        ("rehearse", "--for", "1h", "start", "--to", "a"),
         ("extract", "--mode", "etcd", "--into", "a"),
         ("runbook", "nonsense"),
         ("verify", "a", "b"),
