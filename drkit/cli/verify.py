@@ -55,7 +55,8 @@ def verify(
         ),
     ] = None,
     postgres: Annotated[
-        int | None, typer.Option(metavar="VERSION", min=10, help="With --deep: test an upgrade to this major version.")
+        int | None,
+        typer.Option(metavar="VERSION", min=10, max=99, help="With --deep: test an upgrade to this major version."),
     ] = None,
     from_vault: Annotated[
         str, typer.Option(metavar="NAME", autocompletion=complete_vaults, help="Verify only the copies in this vault.")
