@@ -21,7 +21,7 @@ from drkit.audit.failover import machine_settings, rollout
 from drkit.audit.failover.failover_drills import SCENARIOS, STALL
 from drkit.audit.failover.failover_report import FailoverReport
 from drkit.cli.main import app
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.cluster_view import ClusterView
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import update_config
@@ -167,7 +167,8 @@ def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: 
     cluster.api.patch(f"{CLUSTERS}/main-db", {"spec": {"primaryLease": None}})
     assert owner.run("harden", "--plan", expect=23).count("to be applied") == 2
     with monkeypatch.context() as patch:
-        patch.setitem(cluster.nodes, AGENTS[1], connect_node(AGENTS[1], "127.0.0.1", SshConfig(port=1)))
+        nodes = {**cluster.nodes, AGENTS[1]: SshNode(AGENTS[1], "127.0.0.1", SshConfig(port=1))}
+        patch.setattr("drkit.drill.target_cluster.connect_machine", lambda _, node: nodes[node.name])
         assert f"{AGENTS[1]} keeps its settings" in owner.run("harden")
     assert owner.state() == after
 
