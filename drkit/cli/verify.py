@@ -108,7 +108,7 @@ def _verify_upgrade(site: Site, request: VerifyRequest, major: int, *, as_json: 
     for item in result.findings:
         text = indent_lines(f"{item.subject}: {item.message}\n{item.hint}".strip(), 9).lstrip()
         print_line(f"{'FAIL' if item.is_failure else item.severity:<9}{text}")
-    summaries = {0: "everything survives", 3: "fix the above before you upgrade", 16: "not everything was tested"}
+    summaries = {0: "what loads today survives", 3: "fix the above before you upgrade", 16: "not everything was tested"}
     print_line(f"PostgreSQL {major}: {summaries[result.exit_code]}")
     return result.exit_code
 

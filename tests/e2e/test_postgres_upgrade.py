@@ -35,7 +35,7 @@ def test_planted_incompatibilities_are_named(tmp_path: Path, lab_directory: Path
         site.config.write_text(f"{site.config.read_text()}\npostgresql: {{bin_dirs: [{programs}]}}\n")
         site.run("backup")
         _, *command = guide("upgrades").commands[0]
-        assert "everything survives" in site.run(*command).out
+        assert "what loads today survives" in site.run(*command).out
         assert "or newer" in site.run("verify", "--deep", "--postgres", "12", expect=16).out
 
         has_old_setting = server.postgres.major < 16
