@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from drkit.backup.create_point import create_point
+from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed
 from drkit.common.progress import NullTask
@@ -61,9 +62,13 @@ class LiveData:
         """
         with ExitStack() as stack:
             if self._sources and not context.request.no_save:
-                if not self._needs_pods:
-                    self._stop_writers(context, stack, saved=False)
-                self._save(context)
+                try:
+                    if not self._needs_pods:
+                        self._stop_writers(context, stack, saved=False)
+                    self._save(context)
+                except KeyboardInterrupt:
+                    process.stop_all()
+                    raise Interrupted("interrupted; no data was changed", "run the command again") from None
             try:
                 self._stop_writers(context, stack, saved=True)
                 yield

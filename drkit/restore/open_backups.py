@@ -179,10 +179,11 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
     for expected in request.expect_points:
         require_point(catalog, expected)
     can_detect_rollback = request.expect_points or has_records
-    if catalog.points and request.point == LATEST and not can_detect_rollback:
+    newest = next((point for point in catalog.points if not point.summary.before_undo), None)
+    if newest and request.point == LATEST and not can_detect_rollback:
         reporter.note(
-            f"the newest recovery point is {catalog.points[0].id}; this machine has no records that would"
-            " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
+            f"the newest backup in the vaults is {newest.id};"
+            " if your last backup message names a later one, stop and pass its id as --expect-point"
         )
     return backups_of(site, catalog, reporter)
 

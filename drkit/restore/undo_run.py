@@ -129,14 +129,16 @@ def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
 
 
 def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str]:
-    """Name what an interrupted undo has saved. This one can save only what that has left behind."""
+    """Name what earlier undos have saved. After an interrupted one, this undo can save only what that left behind."""
     restores = read_previous(backups.config, plan.target)
     starts = [point_time(item.restore_id.upper()) for item in takewhile(lambda item: not item.finished, restores)]
-    since, planned = min(filter(None, starts), default=None), {source.source for source in plan.sources}
-    for point in backups.catalog.points:
-        is_later = since and (point_time(point.id) or since) >= since
-        if is_later and point.summary.before_undo and planned & {source.name for source in point.summary.sources}:
+    since, used = min(filter(None, starts), default=None), {source.source: source.point for source in plan.sources}
+    for point in (point for point in backups.catalog.points if point.summary.before_undo):
+        newer = [source.name for source in point.summary.sources if used.get(source.name, point.id) < point.id]
+        if newer and since and (point_time(point.id) or since) >= since:
             yield f"an earlier undo was interrupted; for the state from before it, revert with --point {point.id}"
+        elif newer:
+            yield f"not used: the newer copy of {', '.join(newer)} that an earlier undo saved in point {point.id}"
 
 
 def _with_undone_losses(backups: Backups, plan: RestorePlan) -> list[Point]:

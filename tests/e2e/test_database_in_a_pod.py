@@ -103,6 +103,7 @@ def test_init_undo_and_a_killed_undo(
     sql("update shop.note set body = 'oops'")
     revert = json.loads(drkit(*UNDO, "--json").stdout)["revert"]
     assert read() == "good"
+    assert f"an earlier undo saved in point {revert.split()[-1]}" in drkit(*UNDO, "--plan").output
     drkit(*shlex.split(revert)[1:], "--confirm", "k3s")
     assert read() == "oops"
 

@@ -165,12 +165,21 @@ def test_last_write_of_the_application_is_saved(wiki: LiveWiki, name: str, index
 
 
 def test_interrupted_undo_starts_the_application(wiki: LiveWiki, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "_children", type(process._children)())  # the servers must outlive the signal
     monkeypatch.setattr(MergeFiles, "run", lambda *_: process.note_interrupt())
     with pytest.raises(Interrupted) as raised:
         undo(wiki, "wiki/pages")
     assert "to revert: drkit undo volumes/wiki/pages --point" in raised.value.hint
     assert "drkit" not in str(wiki.api.get(WEB))
+    wiki.wait_for_pods()
+
+
+def test_undo_interrupted_before_the_save_says_so(wiki: LiveWiki) -> None:
+    def press_ctrl_c() -> None:
+        raise KeyboardInterrupt
+
+    wiki.wait_for_pods()
+    with pytest.raises(Interrupted, match="no data was changed"):
+        undo(wiki, "wiki/pages", reporter=_OnNote("waiting for pods to stop: wiki/web", press_ctrl_c))
     wiki.wait_for_pods()
 
 

@@ -77,7 +77,7 @@ def test_whole_life(world: World) -> None:
         machine.run_job(job)
     assert "k3s: SAFE" in machine.type("drkit status")
 
-    key = machine.read("/media/OTHER_DRIVE")
+    key = machine.read("/media/OTHER_DRIVE/*")
     machine = restore_on_blank_machine(world, machine)
     world.assert_nothing_is_lost()
     assert "k3s: SAFE" in machine.type("mv ~/*escrow* /media\ndrkit status")
@@ -107,6 +107,7 @@ def set_up_until_safe(world: World) -> AdminMachine:
     ]
     commands = next(block.text for block in document("README.md").blocks if block.text.startswith("drkit init"))
     assert len(commands.splitlines()) <= 5
+    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE")
     assert "k3s: SAFE" in machine.type(commands, answers)
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     machine.type("systemctl is-enabled drkit\nsystemctl is-active drkit")
@@ -138,7 +139,7 @@ def undo_deleted_rows(world: World, machine: AdminMachine) -> None:
 
 
 def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
-    bundle, key = old.read("/media/DRIVE"), old.read("/media/OTHER_DRIVE")
+    bundle, key = old.read("/media/DRIVE/*"), old.read("/media/OTHER_DRIVE/*")
     old.lose()
     world.lose_servers()
     machine = world.boot_machine()

@@ -334,12 +334,12 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
         hint = f"drkit keys check --bundle {bundle} --identity {key}"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
-        hint = f"mv {shlex.quote(escrow.local_file)} /media/DRIVE"
+        hint = f"mv {shlex.quote(escrow.local_file)} /media/DRIVE/"
     if text:
         yield _risk("escrow", text, hint)
     if escrow.local_key:
         text = "the key that opens the escrow bundle is still on this machine"
-        yield _risk("escrow/key", text, f"mv {shlex.quote(escrow.local_key)} /media/OTHER_DRIVE")
+        yield _risk("escrow/key", text, f"mv {shlex.quote(escrow.local_key)} /media/OTHER_DRIVE/")
 
 
 def _check_setup(facts: StatusFacts) -> Iterator[Finding]:

@@ -158,6 +158,8 @@ class _Adoption:
                 yield Finding(severity=Severity.WARNING, message=message)
         if cluster.kubeconfig == "ssh" != before.cluster.kubeconfig:
             yield _done("the old kubeconfig does not open the new cluster: drkit uses the admin account over SSH")
+        elif cluster.kubeconfig != before.cluster.kubeconfig:
+            yield _done(f"the kubeconfig of the new cluster is {cluster.kubeconfig}")
 
     def _back_up(self) -> Iterator[Finding]:
         site = self._open_site()
@@ -197,7 +199,8 @@ class _Adoption:
                 hint=f"drkit keys check --bundle {shlex.quote(str(bundle))} --identity PRIVATE_KEY",
             )
         elif bundle.exists():
-            yield Finding(severity=Severity.WARNING, message=f"move the escrow bundle {bundle} off this machine")
+            message = f"move the escrow bundle {bundle} off this machine; it replaces the old one, with the same key"
+            yield Finding(severity=Severity.WARNING, message=message, hint="drkit status")
         else:
             yield _done("the escrow bundle is up to date")
 

@@ -196,7 +196,8 @@ class MergeFiles(_ClaimStep):
             )
         call.note(f"{self.source}: files restored: {count}")
         if others:
-            call.warn(f"{self.source}: kept what was added or changed since the backup: {format_names(others)}")
+            kept = "added or changed" if prefer == KEEP_EXISTING else "added"
+            call.warn(f"{self.source}: kept what was {kept} since the backup: {format_names(others)}")
         return StepResult(unverified=bool(others) and prefer == KEEP_EXISTING)
 
 

@@ -32,7 +32,7 @@ def test_quick_start_then_verification_and_escrow(
     page = document("docs/quick-start.md")
     address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
     page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
-    places = {"/media/DRIVE": "escrow.age", "/media/OTHER_DRIVE": "escrow-key"}
+    places = {"/media/DRIVE/": "escrow.age", "/media/OTHER_DRIVE/": "escrow-key"}
     init, move, restore = fill_in(page, places | {"shop_restored": databases["shop_restored"]}).blocks
 
     assert "AT RISK" in site.run_block(init).out
