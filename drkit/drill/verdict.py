@@ -30,7 +30,20 @@ OTHER = "not explained"
 REPLICATION = "synchronous replication"
 LEASE = "wait for the primary's Lease"
 RETURN = "return of the node"
-PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION, LEASE, RETURN)
+NO_API = "wait for the control plane"
+PARTS = (
+    DETECTION,
+    ENDPOINTS,
+    BALANCER,
+    PROMOTION,
+    RESCHEDULING,
+    RECONNECTION,
+    OTHER,
+    REPLICATION,
+    LEASE,
+    RETURN,
+    NO_API,
+)
 """The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
 _SETTINGS = {
     DETECTION: "node-monitor-grace-period",
@@ -42,6 +55,7 @@ _SETTINGS = {
     REPLICATION: "spec.postgresql.synchronous",
     LEASE: "spec.primaryLease",
     RETURN: "readinessProbe",
+    NO_API: "an affinity that keeps CoreDNS and applications off the only server",
 }
 _POD_SETTINGS = _SETTINGS | {DETECTION: "readinessProbe and spec.failoverDelay"}
 """No grace period has to pass if a pod fails on a healthy node."""
@@ -240,7 +254,8 @@ class Verdict(Value):
     @property
     def cause(self) -> str:
         """The largest part of the outage that did worst against its window or goal, with the setting behind it."""
-        outages = [(series, outage) for series in self.series for outage in series.outages]
+        judged = [series for series in self.series if series.window is not None or series.goal is not None]
+        outages = [(series, outage) for series in judged or self.series for outage in series.outages]
         if not outages:
             return ""
         _, outage = max(outages, key=lambda pair: _severity(*pair))
@@ -257,9 +272,8 @@ class Verdict(Value):
         return EXIT_CODES[self.outcome]
 
 
-def _severity(series: ProbeSeries, outage: Outage) -> tuple[float, bool, float]:
-    has_limit = series.window is not None or series.goal is not None
-    return max(series.beyond or 0.0, 0.0), has_limit, outage.seconds
+def _severity(series: ProbeSeries, outage: Outage) -> tuple[float, float]:
+    return max(series.beyond or 0.0, 0.0), outage.seconds
 
 
 def invalid(text: str) -> Finding:

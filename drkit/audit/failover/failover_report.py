@@ -140,7 +140,7 @@ def render_plan(report: FailoverReport) -> list[str]:
     """Return each change with its effect and its price, and the diffs."""
     lines = [f"goal {report.goal:g} s: {f'profile {report.profile}' if report.changes else 'nothing to change'}"]
     for change in report.changes:
-        measured = "not seen in the last drills" if change.measured is None else f"{change.measured:.1f} s"
+        measured = "hidden or absent in the last drills" if change.measured is None else f"{change.measured:.1f} s"
         lines += [
             f"{change.subject}: {change.change}",
             f"    shortens: {change.shortens} ({measured})",

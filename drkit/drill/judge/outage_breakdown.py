@@ -5,6 +5,7 @@ it lies on the probe's own path and can produce the errors that the probe got. E
 it depends on:
 
 - a load balancer's check waits for nothing;
+- no loss is detected while the fault keeps the control plane down;
 - endpoints are removed, and pods rescheduled, after the loss was detected;
 - a promotion follows the operator's decision and the wait for the Lease;
 - a database's endpoints and its waiting commits follow the promotion;
@@ -22,6 +23,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from itertools import pairwise
 from operator import attrgetter
 from typing import Final
 
@@ -35,6 +37,7 @@ from drkit.drill.verdict import (
     DETECTION,
     ENDPOINTS,
     LEASE,
+    NO_API,
     OTHER,
     PROMOTION,
     RECONNECTION,
@@ -167,7 +170,10 @@ class _CauseSearch:
         promoted = self._latest(PROMOTION, timed.at) if name == ENDPOINTS and self.kind in SQL_KINDS else None
         if promoted is not None:
             yield from self._steps_until(PROMOTION, promoted)
+            if (detection := self._detection_step(name, timed.at))[0] == DETECTION:  # an operator can be faster
+                yield detection
         elif name != BALANCER:
+            yield from ((NO_API, back.at, back.description) for back in self.events.ends[NO_API] if back.at <= timed.at)
             yield self._detection_step(name, timed.at)
         if name == PROMOTION and (acquired := self._latest(LEASE, timed.at + _STATUS_LAG_SECONDS)):
             yield LEASE, min(acquired.at, timed.at), acquired.description
@@ -224,10 +230,20 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
             PROMOTION: find_promotions(events, faults),
             REPLICATION: waits_on_primaries(events),
             LEASE: [timed for timed in events if timed.kind == record.LEASE_ACQUIRED],
+            NO_API: list(_returns_of_api(events, faults)),
         },
         returns=[timed for timed in events if _is_return(timed, targets, faults)],
         faults=faults,
     )
+
+
+def _returns_of_api(events: Sequence[TimedEvent], faults: FaultHistory) -> Iterator[TimedEvent]:
+    """Yield the end of each period without any news from the API that lasted until a fault was reverted."""
+    from_api = (timed for timed in events if timed.kind.startswith(("api-", "node-", "pod-", "endpoint-")))
+    for lost, back in pairwise(from_api):
+        is_outage = (lost.kind, back.kind) == (record.API_LOST, record.API_RESTORED)
+        if is_outage and any(lost.at < at < back.at for at in faults.revert_starts):
+            yield back
 
 
 def _is_return(timed: TimedEvent, targets: AbstractSet[str], faults: FaultHistory) -> bool:

@@ -9,7 +9,7 @@ import pytest
 from drkit.drill import record
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
-from drkit.drill.verdict import DETECTION, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
+from drkit.drill.verdict import DETECTION, NO_API, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
 from tests.support.drill.record_builder import WORKER, RecordBuilder
 
 NO_SLOTS = "53300 remaining connection slots are reserved"
@@ -121,3 +121,14 @@ def test_only_the_removal_of_an_endpoint_that_was_hit_ends_an_outage() -> None:
     for node, first in ((WORKER, (DETECTION, 50)), ("k3s-w2", (OTHER, 61))):
         drill = node_lost().event(60, record.ENDPOINT_REMOVED, "docfast/docfast", pod="docfast-1", node=node)
         assert seconds(explain(drill, HTTP))[0] == first
+
+
+def test_grace_period_is_not_blamed_while_the_control_plane_is_down() -> None:
+    drill = RecordBuilder(duration=40).event(2, record.API_LOST, "api").event(53, record.API_RESTORED, "api")
+    drill.event(56, record.NODE_NOT_READY, WORKER).event(60, record.ENDPOINT_REMOVED, "docfast/docfast", node=WORKER)
+    assert seconds(explain(drill, HTTP))[:2] == [(NO_API, 53), (DETECTION, 3)]
+
+
+def test_lost_pooler_waits_for_the_detection_after_an_early_promotion() -> None:
+    drill = node_lost().promotion(17, 20).event(50, record.ENDPOINT_REMOVED, "postgres/main-db-pooler", node=WORKER)
+    assert seconds(explain(drill, SQL_WRITE))[1:3] == [(PROMOTION, 3), (DETECTION, 30)]
