@@ -60,6 +60,8 @@ _ERROR_LOOKBACK_SECONDS = 5.0
 """The errors of this many seconds before an event must fit it."""
 _RETURN_SECONDS = 3.0
 """How long a new endpoint may take to receive its first request."""
+_CONNTRACK_SECONDS = 120.0
+"""Linux's nf_conntrack_tcp_timeout_syn_sent. kube-proxy deletes no TCP entries (Kubernetes issue 101607)."""
 _RECONNECT_SECONDS, _POOLED_RECONNECT_SECONDS = 15.0, 32.0
 """The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
 
@@ -131,6 +133,8 @@ class _CauseSearch:
             yield RECONNECTION, self.end, "until requests succeeded consistently"
         elif timed is None and (returned := self._early_traffic()):
             yield RETURN, self.end, f"it started after {returned.description}{self._errors_suffix}"
+        elif timed is None and self._fits_stale_conntrack():
+            yield OTHER, self.end, f"probably stale conntrack entries of a removed endpoint{self._errors_suffix}"
         else:
             yield OTHER, self.end, f"no observed event explains the recovery{self._errors_suffix}"
 
@@ -145,6 +149,13 @@ class _CauseSearch:
             return None
         events = reversed(self._on_path(self.events.returns))
         return next((timed for timed in events if -_WATCH_LAG_SECONDS <= begin - timed.at <= _RETURN_SECONDS), None)
+
+    def _fits_stale_conntrack(self) -> bool:
+        """Return whether only some requests failed, while a reused source port could still lead to a lost pod."""
+        begin, removals = self.outage.first_failure, self._on_path(self.events.ends[ENDPOINTS])
+        is_recent = any(0 < begin - timed.at <= _CONNTRACK_SECONDS for timed in removals)
+        is_partial = self.outage.flapped > self.outage.failed
+        return is_recent and is_partial and errors_fit_cause(self._errors(begin, self.end), ENDPOINTS)
 
     def _candidates(self) -> Iterator[tuple[str, TimedEvent]]:
         for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION, LEASE):

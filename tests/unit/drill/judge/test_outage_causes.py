@@ -132,3 +132,13 @@ def test_grace_period_is_not_blamed_while_the_control_plane_is_down() -> None:
 def test_lost_pooler_waits_for_the_detection_after_an_early_promotion() -> None:
     drill = node_lost().promotion(17, 20).event(50, record.ENDPOINT_REMOVED, "postgres/main-db-pooler", node=WORKER)
     assert seconds(explain(drill, SQL_WRITE))[1:3] == [(PROMOTION, 3), (DETECTION, 30)]
+
+
+@pytest.mark.parametrize(("failing", "is_named"), [([(60, 0.5), (62, 0.5)], True), ([(60, 2)], False)])
+def test_sporadic_failures_after_a_failover_point_to_conntrack(
+    failing: list[tuple[float, float]], *, is_named: bool
+) -> None:
+    drill = node_lost().event(50, record.ENDPOINT_REMOVED, "docfast/docfast", node=WORKER)
+    drill.probe("it", HTTP, window=None, outages=failing)
+    series = next(series for series in judge_record(drill.entries()).series if series.probe == "it")
+    assert ("conntrack" in series.outages[0].parts[0].evidence) == is_named
