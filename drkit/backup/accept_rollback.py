@@ -20,10 +20,7 @@ from drkit.vault import local_state
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import accepted_losses, archive_names, catalog, signing
 from drkit.vault.points.accepted_losses import Rollback
-from drkit.vault.points.missing_archives import (
-    record_from_listing,
-    recorded_archives,
-)
+from drkit.vault.points.missing_archives import record_from_listing, recorded_archives
 from drkit.vault.site import Site
 
 

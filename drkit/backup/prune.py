@@ -19,12 +19,7 @@ from drkit.providers.hetzner import storage_box
 from drkit.sources.kinds import continuous_archives, expected_sources
 from drkit.steps.restore_summaries import points_in_use
 from drkit.vault.points import archive_names, retention, selection
-from drkit.vault.points.missing_archives import (
-    ArchiveCheck,
-    RecordedArchives,
-    record_from_listing,
-    recorded_archives,
-)
+from drkit.vault.points.missing_archives import ArchiveCheck, RecordedArchives, record_from_listing, recorded_archives
 from drkit.vault.points.point import Point, regular_points
 from drkit.vault.site import Site
 from drkit.vault.vault import Archive, Vault

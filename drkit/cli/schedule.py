@@ -278,12 +278,7 @@ def render_cronjobs(
     from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
     from drkit.common.errors import ConfigurationError
     from drkit.service.cronjobs.cronjob_plan import daylight_saving_warnings
-    from drkit.service.cronjobs.kustomize import (
-        obsolete_directories,
-        overlay_name,
-        render_tree,
-        write_tree,
-    )
+    from drkit.service.cronjobs.kustomize import obsolete_directories, overlay_name, render_tree, write_tree
 
     config = load_config(find_config(config_file))
     if unknown := sorted(job_repositories(config).keys() - config.vaults.keys()):

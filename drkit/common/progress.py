@@ -289,12 +289,7 @@ class TerminalReporter:
 
     def __enter__(self) -> Self:
         from rich.console import Console  # noqa: PLC0415 - slow to import
-        from rich.progress import (  # noqa: PLC0415 - slow to import
-            BarColumn,
-            Progress,
-            TextColumn,
-            TimeElapsedColumn,
-        )
+        from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
 
         self._progress = Progress(
             TextColumn("{task.description}"),

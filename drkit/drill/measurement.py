@@ -39,16 +39,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.record import Recorder
 from drkit.drill.refusals import TUNNELED_KINDS
-from drkit.drill.resolved_scenario import (
-    CONTROL,
-    DNS,
-    HTTP,
-    KUBE_API,
-    SQL_KINDS,
-    TCP,
-    VIA_AFFECTED,
-    Probe,
-)
+from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_KINDS, TCP, VIA_AFFECTED, Probe
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.provider import TargetHealth
 

@@ -21,15 +21,7 @@ from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_duration
 from drkit.common.values import Ref
 from drkit.drill.faults.fault import FaultAssessment
-from drkit.drill.resolved_scenario import (
-    DNS,
-    NOTHING_LOST,
-    PROMOTED,
-    SQL_KINDS,
-    VIA_AFFECTED,
-    Drill,
-    Injection,
-)
+from drkit.drill.resolved_scenario import DNS, NOTHING_LOST, PROMOTED, SQL_KINDS, VIA_AFFECTED, Drill, Injection
 
 NOT_ALLOWED, IMPOSSIBLE, BUSY, RESTORING = "not-allowed", "impossible", "busy", "restoring"
 UNHEALTHY, QUORUM, SEVERAL_NODES = "unhealthy", "quorum", "several-nodes"

@@ -26,10 +26,7 @@ from drkit.steps.step import RestoreContext, RestorePlan
 from drkit.steps.step_results import RecoveredPoints, StepMessage
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.points.missing_archives import (
-    missing_point_warnings,
-    require_point,
-)
+from drkit.vault.points.missing_archives import missing_point_warnings, require_point
 from drkit.vault.points.point import Point, SourceCopies
 from drkit.vault.points.selection import (
     RecoverySet,

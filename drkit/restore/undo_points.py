@@ -7,12 +7,7 @@ from collections.abc import Sequence
 from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.common.text_format import join_truncated
 from drkit.restore.open_backups import Backups
-from drkit.restore.resolve_request import (
-    backups_of_source,
-    read_contents,
-    require_items,
-    sources_with_items,
-)
+from drkit.restore.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
 from drkit.sources.kinds import expected_sources
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.restorer import Contents

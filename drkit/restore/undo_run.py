@@ -16,9 +16,7 @@ from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
 from drkit.restore.previous_restores import read_previous
 from drkit.restore.request_checks import check_options
-from drkit.restore.resolve_request import (
-    resolve_request,
-)
+from drkit.restore.resolve_request import resolve_request
 from drkit.restore.restore_report import RestoreReport
 from drkit.restore.run import require_ready
 from drkit.restore.undo_points import choose_points

@@ -14,11 +14,7 @@ from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, Vault
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.values import Value
 from drkit.setup import config_file
-from drkit.setup.discover import (
-    PLACEHOLDER_VAULT_URL,
-    TOKEN_FILE,
-    DiscoveredCluster,
-)
+from drkit.setup.discover import PLACEHOLDER_VAULT_URL, TOKEN_FILE, DiscoveredCluster
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,12 +12,7 @@ from drkit.backup.escrow.open_bundle import decrypt_bundle, load_config_in_memor
 from drkit.common.clock import format_timestamp
 from drkit.common.config import loader
 from drkit.common.config.model import Config
-from drkit.common.errors import (
-    NoRepository,
-    UsageError,
-    VerificationFailed,
-    WrongKey,
-)
+from drkit.common.errors import NoRepository, UsageError, VerificationFailed, WrongKey
 from drkit.common.values import Timestamp, Value
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import archive_names, catalog, descriptor

@@ -12,18 +12,9 @@ from datetime import datetime
 from pathlib import Path
 
 from drkit.backup.escrow import bundle
-from drkit.backup.escrow.bundle import (
-    KeyMaterial,
-    ListedItem,
-    MissingItem,
-    fingerprint_items,
-)
+from drkit.backup.escrow.bundle import KeyMaterial, ListedItem, MissingItem, fingerprint_items
 from drkit.backup.escrow.collect_keys import collect_key_material
-from drkit.backup.escrow.paper_copy import (
-    TRANSCRIPT_FILE,
-    encode_paper_lines,
-    render_paper_copy,
-)
+from drkit.backup.escrow.paper_copy import TRANSCRIPT_FILE, encode_paper_lines, render_paper_copy
 from drkit.backup.escrow.recovery_instructions import render_readme
 from drkit.common import state
 from drkit.common.clock import format_timestamp

@@ -18,13 +18,7 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
-from drkit.common.sandbox.sandbox_supervisor import (
-    BUBBLEWRAP,
-    LANDLOCK,
-    SCOPES_SINCE,
-    SandboxPolicy,
-    landlock_version,
-)
+from drkit.common.sandbox.sandbox_supervisor import BUBBLEWRAP, LANDLOCK, SCOPES_SINCE, SandboxPolicy, landlock_version
 
 SANDBOX_HINT = (
     "install libseccomp2 and bubblewrap and allow user namespaces, or use a kernel with Landlock (5.13 or newer), "

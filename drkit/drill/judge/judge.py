@@ -40,16 +40,7 @@ from drkit.drill.judge.validity import (
 from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
 from drkit.drill.record import AFTER, BACKUP_ENDED, LEFT_BEHIND, RecordEntry
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, Drill, direct_path
-from drkit.drill.verdict import (
-    INVALID,
-    ProbeSeries,
-    Verdict,
-    combine_findings,
-    exceeded,
-    format_seconds,
-    invalid,
-    note,
-)
+from drkit.drill.verdict import INVALID, ProbeSeries, Verdict, combine_findings, exceeded, format_seconds, invalid, note
 
 _BASELINE_PERCENTILE = 0.9
 """The percentile of latencies before the fault that counts as normal. It excludes outliers."""

@@ -11,10 +11,7 @@ from uuid import uuid4
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
-from drkit.service.monitor.alerts import (
-    SentAlert,
-    SentAlerts,
-)
+from drkit.service.monitor.alerts import SentAlert, SentAlerts
 
 
 @dataclass(frozen=True)

@@ -33,9 +33,7 @@ from drkit.service.monitor.alerts import (
     sanitize_line,
     select_changes,
 )
-from drkit.service.monitor.cluster_status import (
-    ClusterStatus,
-)
+from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.deliveries import (
     NOTIFICATION,
     RETEST_SECONDS,

@@ -16,9 +16,7 @@ from prometheus_client.registry import Collector
 from drkit.common import state
 from drkit.common.config.job_sections import MetricsScope, validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
-from drkit.service.monitor.cluster_status import (
-    ClusterStatus,
-)
+from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.gauges import MetricSample, build_samples
 
 _PUSH_TIMEOUT_SECONDS = 30.0

@@ -19,11 +19,7 @@ from drkit.common.text_format import (
     printable,
     printable_message,
 )
-from drkit.service.monitor.cluster_status import (
-    AssessedSource,
-    ClusterStatus,
-    LastVerification,
-)
+from drkit.service.monitor.cluster_status import AssessedSource, ClusterStatus, LastVerification
 from drkit.service.monitor.status_facts import DrillFacts
 from drkit.sources.kinds import find_kind
 

@@ -15,11 +15,7 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import Node
 from drkit.common.config import secrets
 from drkit.common.config.sections import ClusterConfig
-from drkit.common.errors import (
-    DrkitError,
-    SourceFailed,
-    VerificationFailed,
-)
+from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails

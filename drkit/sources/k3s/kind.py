@@ -13,13 +13,7 @@ from drkit.sources.k3s.details import DatastoreDetails, ServerFilesDetails, Topo
 from drkit.sources.postgres.kind import Databases
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
-    PointDifference,
-    SourceKind,
-    VerifyCall,
-    diff_mappings,
-    diff_value,
-)
+from drkit.steps.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 from drkit.vault.vault import Vault

@@ -10,14 +10,7 @@ from drkit.common.findings import Finding
 from drkit.sources.objects.details import ExportDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
-    Counts,
-    ItemState,
-    PointDifference,
-    SourceKind,
-    VerifyCall,
-    diff_value,
-)
+from drkit.steps.source_kind import Counts, ItemState, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 from drkit.vault.vault import Vault
 

@@ -20,11 +20,7 @@ from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects
 from drkit.sources.objects.restore.apply_object import object_digest
 from drkit.sources.objects.restore.object_selection import NO_NAMESPACE, ObjectSelector, parse_selector, select_objects
-from drkit.steps.source_kind import (
-    ItemState,
-    PointDifference,
-    VerifyCall,
-)
+from drkit.steps.source_kind import ItemState, PointDifference, VerifyCall
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault

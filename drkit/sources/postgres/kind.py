@@ -13,12 +13,7 @@ from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
-from drkit.sources.postgres.details import (
-    DATABASE_TRAITS,
-    GLOBALS_TRAITS,
-    DumpDetails,
-    GlobalsDetails,
-)
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
 from drkit.steps.continuous_archive import ContinuousArchive
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall

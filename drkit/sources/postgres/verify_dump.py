@@ -9,21 +9,14 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import IO, TYPE_CHECKING, Any
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
-from drkit.cluster.sql.sql_session import (
-    INVALID_PARAMETER_VALUE,
-    StatementFailed,
-    quote_identifier,
-    try_statement,
-)
+from drkit.cluster.sql.sql_session import INVALID_PARAMETER_VALUE, StatementFailed, quote_identifier, try_statement
 from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.process import PipedProcess
 from drkit.common.progress import Task
-from drkit.common.sandbox.scratch_space import (
-    require_room,
-)
+from drkit.common.sandbox.scratch_space import require_room
 from drkit.common.text_format import first_lines
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
 from drkit.sources.postgres.client import programs

@@ -18,15 +18,7 @@ from drkit.common.values import Ref
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
-    Counts,
-    ItemState,
-    ListedFile,
-    PointDifference,
-    SourceKind,
-    VerifyCall,
-    diff_value,
-)
+from drkit.steps.source_kind import Counts, ItemState, ListedFile, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
 from drkit.vault.vault import Vault
 

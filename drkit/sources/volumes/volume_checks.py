@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from drkit.cluster.kube.access_review import (
-    VOLUMES_RBAC_FILE,
-    load_permissions,
-    missing_permissions,
-)
+from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
 from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_items
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed

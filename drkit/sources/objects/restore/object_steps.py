@@ -20,11 +20,7 @@ from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore import owners, readiness
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
-from drkit.sources.objects.restore.object_selection import (
-    MANIFESTS_SOURCE,
-    ObjectEntry,
-    SpooledObjects,
-)
+from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.object_verification import (
     find_missing,
     report_applied,
@@ -34,11 +30,7 @@ from drkit.sources.objects.restore.object_verification import (
 )
 from drkit.sources.objects.restore.refused_objects import AppliedObjects, refusal_lookup
 from drkit.sources.objects.restore.running_cluster import follows_databases, list_object_changes, waiting_for_data
-from drkit.sources.objects.restore.suspend_workloads import (
-    ObjectIdentity,
-    object_identity,
-    suspend,
-)
+from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, suspend
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, restored_cluster
 from drkit.sources.postgres.restore.database_steps import pending_hosts, recreated_clusters
 from drkit.steps.plan_contents import PendingData, PlannedChange

@@ -13,13 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from drkit.cluster.sql.connection import Login, scram_verifier
-from drkit.cluster.sql.sql_session import (
-    SqlSession,
-    StatementFailed,
-    quote_identifier,
-    quote_literal,
-    try_statement,
-)
+from drkit.cluster.sql.sql_session import SqlSession, StatementFailed, quote_identifier, quote_literal, try_statement
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS

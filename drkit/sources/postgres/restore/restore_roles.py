@@ -10,19 +10,12 @@ from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import itemgetter
 
-from drkit.cluster.sql.sql_session import (
-    SqlSession,
-    try_statement,
-)
+from drkit.cluster.sql.sql_session import SqlSession, try_statement
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.load.load_dump import RefusedObject
 from drkit.sources.postgres.restore.load_and_verify import require_complete
-from drkit.sources.postgres.restore.target_database import (
-    maintenance_session,
-    retry_on_failover,
-    wait_for_replicas,
-)
+from drkit.sources.postgres.restore.target_database import maintenance_session, retry_on_failover, wait_for_replicas
 
 _ATTEMPTS = 3
 _WITH_PASSWORD = "select rolname from pg_catalog.pg_authid where rolpassword is not null"  # noqa: S105 - a query

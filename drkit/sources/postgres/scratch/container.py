@@ -29,11 +29,7 @@ from drkit.common.sandbox.docker_client import (
     run_options,
     stop_container,
 )
-from drkit.common.sandbox.scratch_space import (
-    LOG,
-    find_scratch_directory,
-    scratch_workspace,
-)
+from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, scratch_workspace
 from drkit.sources.postgres.client.programs import wait_until_ready
 from drkit.sources.postgres.scratch.server import (
     EMPTY,

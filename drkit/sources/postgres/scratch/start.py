@@ -19,12 +19,7 @@ from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.sandbox import docker_client, sandbox_command
 from drkit.common.sandbox.sandbox_command import Sandbox
-from drkit.common.sandbox.scratch_space import (
-    LOG,
-    find_scratch_directory,
-    make_directories,
-    scratch_workspace,
-)
+from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, make_directories, scratch_workspace
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit.sources.postgres.scratch import container

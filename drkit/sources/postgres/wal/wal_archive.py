@@ -20,14 +20,7 @@ from drkit.common import state
 from drkit.common.clock import format_timestamp, format_timestamp_ms
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
-from drkit.common.errors import (
-    DrkitError,
-    NoRepository,
-    NoSuchPoint,
-    PreflightFailed,
-    VerificationFailed,
-    WrongKey,
-)
+from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed, WrongKey
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.streams import MemoryStream
