@@ -69,8 +69,7 @@ class FailoverRun(Value):
 
 
 def _longest(series: Sequence[ProbeSeries]) -> float | None:
-    seconds = (outage.observed_seconds for entry in series for outage in entry.outages)
-    return max(seconds, default=0.0) if series else None
+    return max((entry.longest for entry in series), default=None)
 
 
 def too_slow(runs: Sequence[FailoverRun], goal: float, planned: int = 1) -> list[FailoverRun]:

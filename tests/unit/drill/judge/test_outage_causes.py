@@ -134,7 +134,7 @@ def test_lost_pooler_waits_for_the_detection_after_an_early_promotion() -> None:
     assert seconds(explain(drill, SQL_WRITE))[1:3] == [(PROMOTION, 3), (DETECTION, 30)]
 
 
-@pytest.mark.parametrize(("failing", "is_named"), [([(60, 0.5), (62, 0.5)], True), ([(60, 2)], False)])
+@pytest.mark.parametrize(("failing", "is_named"), [([(60, 0.5), (61.5, 0.5), (63, 0.5)], True), ([(60, 2)], False)])
 def test_sporadic_failures_after_a_failover_point_to_conntrack(
     failing: list[tuple[float, float]], *, is_named: bool
 ) -> None:
