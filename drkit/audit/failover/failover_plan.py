@@ -11,6 +11,7 @@ from drkit.audit.failover.machine_settings import (
     KUBELET_DROP_INS_SINCE,
     balancer_steps,
     check_subject,
+    describe_timing,
     node_steps,
     require_configurable,
     require_own_project,
@@ -67,7 +68,7 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
     section = FailoverConfig(
         profile=profile.name,
         nodes=_choose_timing(snapshot, profile, config.failover),
-        balancer=profile.balancer if cluster.power else None,
+        balancer=profile.balancer if cluster.power and cluster.power.health_checks(cluster.nodes.keys()) else None,
         patches=merge_patches([*(config.failover.patches if config.failover else ()), *(edit.patch for edit in own)]),
     )
     first, last = node_steps(cluster, section.nodes)
@@ -172,10 +173,9 @@ def _node_lines(snapshot: AuditSnapshot, timing: NodeTiming) -> Iterator[Setting
 
 
 def _balancer_line(old: BalancerCheck, new: BalancerCheck) -> SettingChange:
-    before, after = (f"{check.interval:g}/{check.timeout:g}/{check.retries:g}" for check in (old, new))
     return SettingChange(
         subject=check_subject(old),
-        change=f"interval/timeout/retries {before} -> {after}",
+        change=f"{describe_timing(old)} -> {describe_timing(new)}",
         shortens=BALANCER,
         price=f"a node that takes {new.timeout:g} s to answer {new.retries:g} checks in a row receives no traffic",
     )
@@ -189,7 +189,7 @@ def _find_limits(
     if len(snapshot.servers) > 1 and section.nodes:
         yield "the last servers restart under the short grace period, which may move their pods and a primary"
     if section.balancer is None:
-        yield "the load balancer is not changed: drills.provider is not set"
+        yield "no load balancer is changed: drills.provider is not set, or has none with these nodes as targets"
     for url, workload in backends.items():
         if workload is None:
             yield f"no Ingress routes {url}, so its workload is not changed"

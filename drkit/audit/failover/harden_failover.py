@@ -11,7 +11,13 @@ from pathlib import Path
 from drkit.audit.failover.failover_drills import SCENARIOS, FailoverDrills, last_drills, require_allowed
 from drkit.audit.failover.failover_plan import plan_failover
 from drkit.audit.failover.failover_report import FailoverReport, FailoverRun, render_picture, too_slow
-from drkit.audit.failover.machine_settings import balancer_steps, check_subject, node_steps, without_lost_agents
+from drkit.audit.failover.machine_settings import (
+    balancer_steps,
+    check_subject,
+    describe_timing,
+    node_steps,
+    without_lost_agents,
+)
 from drkit.audit.failover.object_edits import OriginalFields
 from drkit.audit.failover.profiles import PROFILES, choose_profile
 from drkit.audit.failover.rollout import RolloutReverted, RolloutStep, read_problems, roll_back, roll_out
@@ -223,6 +229,8 @@ def _undo_steps(cluster: DrillCluster, record: UndoRecord, reporter: Reporter) -
     managers, kubelets = node_steps(without_lost_agents(cluster, reporter), None)
     originals = {check_subject(check): check for check in reversed(record.checks)}
     current = cluster.power.health_checks(cluster.nodes.keys()) if cluster.power and originals else ()
+    for subject in sorted(originals.keys() - set(map(check_subject, current))):
+        reporter.warn(f"{subject} was not found, so it is not reverted to {describe_timing(originals[subject])}")
     checks = [(check, old) for check in current if (old := originals.get(check_subject(check), check)) != check]
     objects = [RolloutStep(old.subject, partial(old.restore, cluster.kube), tuple) for old in reversed(record.objects)]
     return [*managers, *balancer_steps(cluster, checks), *objects, *kubelets]

@@ -191,3 +191,8 @@ def balancer_steps(cluster: DrillCluster, pairs: Iterable[tuple[BalancerCheck, B
 def check_subject(check: BalancerCheck) -> str:
     """Return what plans call a health check."""
     return f"load balancer {check.balancer}, port {check.port}"
+
+
+def describe_timing(check: BalancerCheck) -> str:
+    """Return a health check's interval, timeout and retries."""
+    return f"{check.retries:g} checks every {check.interval:g} s with a timeout of {check.timeout:g} s"

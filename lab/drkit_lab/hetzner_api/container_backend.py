@@ -40,7 +40,6 @@ from drkit_lab.topology import ContainerRole, LabTopology, docker_name, extra_co
 RESOURCE_ID_LABEL = f"{LABEL}.hcloud"
 """Set to ``<lab>/<backend ID>/<resource ID>`` on each container that the stand-in creates."""
 _CLOUD_CONFIG = "#cloud-config\n"
-_TARGET_PREFIX = "server-"
 _START_SECONDS = 30.0
 
 NETWORK_ZONE, BALANCER_TYPE = "eu-central", "lb11"
@@ -62,6 +61,8 @@ class ContainerBackend:
         self._backend_id = secrets.token_hex(4)
         self._names: dict[int, str] = {}
         """The container name of each server and load balancer, by resource ID."""
+        self._target_ids: dict[int, dict[str, int]] = {}
+        """For each load balancer, the server behind each of HAProxy's names."""
         self._reserved: set[str] = set()
         self._lock = threading.Lock()
 
@@ -115,7 +116,8 @@ class ContainerBackend:
         with _translate_docker_errors():
             container = self._ensure_balancer(balancer_id, address)
             current = running_lab.read_balancer(container)
-            by_name = {_target_name(target): target_address for target, target_address in targets.items()}
+            ids = self._target_ids[balancer_id] = {self._target_name(target): target for target in targets}
+            by_name = {name: targets[target] for name, target in ids.items()}
             desired = replace(current, services=tuple(services), targets=by_name)
             if desired != current:
                 running_lab.update_balancer(container, desired)
@@ -135,11 +137,8 @@ class ContainerBackend:
             return {}
         with _translate_docker_errors():
             by_target = running_lab.read_health(self._container(balancer_id))
-        return {
-            (int(name.removeprefix(_TARGET_PREFIX)), port): healthy
-            for (name, port), healthy in by_target.items()
-            if _is_target_name(name)
-        }
+        ids = self._target_ids.get(balancer_id, {})
+        return {(ids[name], port): healthy for (name, port), healthy in by_target.items() if name in ids}
 
     def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
         with _translate_docker_errors():
@@ -159,6 +158,10 @@ class ContainerBackend:
             host_key=parse_host_key(spec.user_data),
             images=self._images,
         )
+
+    def _target_name(self, server_id: int) -> str:
+        """Return the node's name, by which drills look for the target."""
+        return self._names.get(server_id, str(server_id)).removeprefix(docker_name(self._lab.spec.name, ""))
 
     def _ensure_balancer(self, balancer_id: int, address: str) -> Container:
         default = self._lab.first(ContainerRole.BALANCER)
@@ -190,14 +193,6 @@ class ContainerBackend:
             f"{member} did not come up", lambda: containers.is_listening(address, port), _START_SECONDS
         )
         return spec.name
-
-
-def _target_name(server_id: int) -> str:
-    return f"{_TARGET_PREFIX}{server_id}"
-
-
-def _is_target_name(name: str) -> bool:
-    return name.startswith(_TARGET_PREFIX) and name.removeprefix(_TARGET_PREFIX).isdigit()
 
 
 def parse_host_key(user_data: str) -> tuple[str, str] | None:
