@@ -317,13 +317,12 @@ def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
     point = owner.site.run("backup", "--json").json()["point"]["id"]
     blank = Site(tmp_path_factory.mktemp("blank"), postgres)
     shutil.copy(owner.export(), blank.path / "escrow.age")
-    shutil.copy(owner.identity, blank.path / "identity")
+    shutil.copy(owner.identity, blank.path / "escrow-key")
     env = {**blank.env(), "PATH": f"{Path(DRKIT).parent}:{blank.env()['PATH']}"}
     output = []
     for block in pages()["drkit-machine-lost"].blocks:
-        shell = block.text.replace("/dev/shm/", f"{blank.path}/")
         result = subprocess.run(
-            ["bash", "-euo", "pipefail", "-c", shell],
+            ["bash", "-euo", "pipefail", "-c", block.text],
             cwd=blank.path,
             env=env,
             capture_output=True,
@@ -332,7 +331,7 @@ def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
         )
         assert result.returncode == block.status, result
         output.append(result.stdout)
-    assert "descriptor is intact and signed" in output[0]
+    assert "descriptor is intact and signed" in output[-1]
     assert point in output[-1]
 
 
