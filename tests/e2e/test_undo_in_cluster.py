@@ -180,6 +180,7 @@ def test_undo_interrupted_before_the_save_says_so(wiki: LiveWiki) -> None:
     wiki.wait_for_pods()
     with pytest.raises(Interrupted, match="no data was changed"):
         undo(wiki, "wiki/pages", reporter=_OnNote("waiting for pods to stop: wiki/web", press_ctrl_c))
+    process.allow_spawning()  # drkit would have exited
     wiki.wait_for_pods()
 
 

@@ -329,11 +329,8 @@ def predict_absence(
 class DatabaseDropped(NoSuchPoint):
     """A database no longer existed at the requested time, but the WAL has an earlier state of it."""
 
-    def __init__(self, source: str, time: datetime, existed: datetime) -> None:
-        super().__init__(
-            f"{source} was dropped: the database no longer existed at {format_timestamp(time)}",
-            f"for its last state: {_at(existed)}, or add --accept-data-loss",
-        )
+    def __init__(self, message: str, hint: str, existed: datetime | None = None) -> None:
+        super().__init__(message, hint)
         self.existed = existed
 
 
@@ -344,7 +341,8 @@ def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: 
         return refuse_fallback(
             source, NoSuchPoint(f"the database did not exist at {format_timestamp(time)}", hint), dump
         )
-    return DatabaseDropped(source, time, existed)
+    message = f"{source} was dropped: the database no longer existed at {format_timestamp(time)}"
+    return DatabaseDropped(message, f"for its last state: {_at(existed)}, or add --accept-data-loss", existed)
 
 
 def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[datetime, datetime]]:
