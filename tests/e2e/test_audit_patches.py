@@ -34,7 +34,7 @@ from tests.unit.audit.test_fixes import broken_cluster, rule_findings
 from tests.unit.cluster.test_patches import load_guide_patches
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 _SERVER_MANAGED_FIELDS: Final = ("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields")
 

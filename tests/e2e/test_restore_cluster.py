@@ -77,7 +77,7 @@ def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: 
         assert lost_cluster.items("jobs") == []
 
 
-@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
 def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostCluster, mode: str) -> None:
     with lost_cluster.spares():
         child = lost_cluster.start("--mode", mode, "--old-is-dead")
