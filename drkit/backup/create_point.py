@@ -220,7 +220,7 @@ class _NewPoint:
         return Descriptor(
             id=self._id,
             cluster=cluster.name,
-            restored_by=None if cluster.kubeconfig == "in-cluster" else cluster.restored_by,
+            restored_by=cluster.restored_by,
             created=self._created,
             finished=self._clock.now().replace(microsecond=0),
             sources=entries,

@@ -1,4 +1,4 @@
-"""``drkit keys``: export, check, open, delegate, rotate."""
+"""``drkit keys``: export, check, open, rotate."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ def add_to(app: typer.Typer) -> None:
     group.command("export", epilog=exit_codes_help(3, 10, 11, 12))(export)
     group.command("check", epilog=exit_codes_help(10, 11, 12, 13))(check)
     group.command("open", epilog=exit_codes_help(12, 13, 14))(open_)
-    group.command("delegate", epilog=exit_codes_help(12))(delegate)
     rotate_group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(10, 11, 12), no_args_is_help=True)
     rotate_group.callback()(rotate)
     rotate_group.command("passphrase", epilog=exit_codes_help(10, 11, 12))(rotate_passphrase)
@@ -181,26 +180,6 @@ def rotate_passphrase(
         return
     print_line(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
     print_line("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
-
-
-@handle_errors
-def delegate(
-    to: Annotated[Path, typer.Option("--to", metavar="FILE", help="The new key file. It must not exist.")],
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Create a signing key for the database CronJobs.
-
-    The key can sign only database backups.
-    """
-    from drkit.backup.escrow.delegate_key import delegate_key
-    from drkit.common.config.loader import find_config, load_config
-
-    key = delegate_key(load_config(find_config(config_file)), to)
-    if as_json:
-        show_json(key)
-    else:
-        print_line(f"written: {printable(str(to))}; valid wherever {key.issuer} is trusted")
 
 
 @handle_errors

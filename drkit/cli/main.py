@@ -59,7 +59,6 @@ audit.add_to(app)
 runbook.add_to(app)
 keys.add_to(app)
 schedule.add_to(app)
-schedule.add_cronjobs_to(app)
 support_bundle.add_to(app)
 for plugin in entry_points(group="drkit.commands"):
     plugin.load()(app)

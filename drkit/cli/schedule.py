@@ -1,11 +1,9 @@
-"""Unattended jobs: ``drkit schedule`` runs them on a host, and ``drkit cronjobs`` renders them for Kubernetes."""
+"""``drkit schedule``: unattended jobs."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -27,7 +25,6 @@ from drkit.common.text_format import format_duration, printable
 
 if TYPE_CHECKING:
     from drkit.common.progress import Log
-    from drkit.service.cronjobs.kustomize import KustomizeTree
     from drkit.service.schedule.schedule_overview import JobOverview
 
 
@@ -65,13 +62,6 @@ def once(
         str,
         typer.Option(metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."),
     ] = "0",
-    allow_partial: Annotated[
-        bool,
-        typer.Option(
-            "--allow-partial",
-            help="Exit with 0 if a partial backup was sealed, so that Kubernetes does not repeat the job.",
-        ),
-    ] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -81,7 +71,7 @@ def once(
     run`.
     """
     from drkit.common.config.time_formats import parse_duration
-    from drkit.common.errors import BackupFailed, UsageError
+    from drkit.common.errors import UsageError
     from drkit.common.values import to_document
     from drkit.service.schedule.run_jobs import run_job_once
 
@@ -92,8 +82,7 @@ def once(
     result = run_job_once(config_file, name, _job_log(), retry_seconds=retry_seconds)
     if as_json:
         show_json({"job": name, **to_document(result)})
-    is_partial = result.sealed and result.exit_status == BackupFailed.exit_code
-    raise typer.Exit(0 if allow_partial and is_partial else result.exit_status)
+    raise typer.Exit(result.exit_status)
 
 
 def _job_log() -> Log:
@@ -242,87 +231,3 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
         show_json({"unit": text})
     else:
         print(text, end="")
-
-
-def add_cronjobs_to(app: typer.Typer) -> None:
-    """Register ``drkit cronjobs``."""
-    commands = typer.Typer(
-        help="Generate Kubernetes CronJobs for the scheduled jobs.",
-        no_args_is_help=True,
-        rich_markup_mode=None,
-        epilog=exit_codes_help(),
-    )
-    commands.command("render", epilog=exit_codes_help())(render_cronjobs)
-    app.add_typer(commands, name="cronjobs")
-
-
-@handle_errors
-def render_cronjobs(
-    to: Annotated[
-        Path | None,
-        typer.Option("--to", metavar="DIR", help="Write the files to this directory instead of stdout."),
-    ] = None,
-    overlay: Annotated[
-        str, typer.Option("--overlay", metavar="NAME", help="Name of the overlay. Default: the cluster's name.")
-    ] = "",
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Render the CronJobs as a kustomize base and overlay.
-
-    The files contain no secrets.
-    """
-    from drkit.common.clock import SystemClock
-    from drkit.common.config.job_repositories import job_repositories
-    from drkit.common.config.loader import find_config, load_config
-    from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
-    from drkit.common.errors import ConfigurationError
-    from drkit.service.cronjobs.cronjob_plan import daylight_saving_warnings
-    from drkit.service.cronjobs.kustomize import obsolete_directories, overlay_name, render_tree, write_tree
-
-    config = load_config(find_config(config_file))
-    if unknown := sorted(job_repositories(config).keys() - config.vaults.keys()):
-        raise ConfigurationError(
-            f"cronjobs: pods would back up into {', '.join(unknown)}, which verify, prune and restore would ignore",
-            "add a cronjobs section to every copy of this configuration: cronjobs: {image: …}",
-        )
-    name = overlay_name(overlay or config.cluster.name)
-    tree = render_tree(config, name)
-    messages = list(daylight_saving_warnings(tree.jobs, SystemClock().now()))
-    if shared := find_shared_credentials(config):
-        messages.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {SHARED_CREDENTIALS_HINT}")
-    if to is not None:
-        write_tree(tree, to)
-        messages += [
-            f"obsolete job, still active if it was applied: run kubectl delete -k {path}, then remove {path}"
-            for path in obsolete_directories(tree, to, name)
-        ]
-    _print_tree(tree, to, messages, as_json=as_json)
-
-
-def _print_tree(tree: KustomizeTree, to: Path | None, warnings: Sequence[str], *, as_json: bool) -> None:
-    if as_json:
-        secrets = [
-            {"namespace": secret.namespace, "name": secret.name, "keys": dict(secret.keys)} for secret in tree.secrets
-        ]
-        files = dict(sorted(tree.files.items())) if to is None else sorted(tree.files)
-        directory = None if to is None else str(to)
-        show_json(
-            {
-                "to": directory,
-                "files": files,
-                "secrets": secrets,
-                "unsupported": dict(tree.unsupported),
-                "warnings": list(warnings),
-            }
-        )
-        return
-    for path, text in sorted(tree.files.items()):
-        print(f"# --- {path}\n{text}" if to is None else str(to / path))
-    if to is not None:
-        for secret in tree.secrets:
-            print(f"required: Secret {secret.namespace}/{secret.name}: {', '.join(sorted(secret.keys))}")
-    for job, advice in tree.unsupported.items():
-        print(f"# NOT RENDERED: {job}: {advice}")
-    for warning in warnings:
-        print(f"# WARNING: {warning}")

@@ -112,7 +112,7 @@ def metrics(
             prometheus.write_textfile(assessment, textfile)
     finally:  # push even if the file cannot be written
         if push:
-            prometheus.push_metrics(assessment, push, site.config.metrics.part)
+            prometheus.push_metrics(assessment, push)
     if as_json:
         show_json({"metrics": build_samples(assessment)})
 

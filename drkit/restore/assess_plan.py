@@ -102,7 +102,7 @@ def assess_targets(backups: Backups) -> list[Finding]:
     """
     config = backups.config
     targets = config.targets if backups.catalog.points else {}
-    needs_rebuild = config.cluster.is_configured and config.cluster.kubeconfig != "in-cluster"  # pods have no targets
+    needs_rebuild = config.cluster.is_configured
     rebuilds = config.rebuild_targets if needs_rebuild else []
     results = {name: _assess_target(backups, name, probe=name in rebuilds) for name in targets}
     blocked = {name for name, (_, is_blocked) in results.items() if is_blocked}

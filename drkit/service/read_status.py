@@ -19,7 +19,7 @@ from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
-from drkit.common.config.sections import DATABASES, WAL
+from drkit.common.config.sections import DATABASES
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
@@ -191,7 +191,6 @@ def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: C
         unsealed=len(catalog.unsealed.get(name, ())),
         shrunk_sources=len({loss.source for _, loss in unaccepted_losses(catalog.points) if loss.vault == name}),
         busy=isinstance(failed, VaultLocked),
-        has_pod_repositories=any(parent == name and share != WAL for share, parent in config.derived_vaults.items()),
         coverage=read_log.measure_coverage(reads, now, configured.read_every)
         if configured and failed is None
         else None,
@@ -244,16 +243,11 @@ def _read_restore_report(path: Path, cluster: str, accept: Callable[[RestoreRepo
     )
 
 
-def read_escrow_facts(config: Config, file: Path) -> EscrowFacts | None:
+def read_escrow_facts(config: Config, file: Path) -> EscrowFacts:
     """Return the state of the last escrow bundle from the local record, without contacting a vault.
 
     ``drkit check`` also compares the Borg keys.
-
-    Returns:
-        None inside a pod, which exports no bundle.
     """
-    if config.cluster.kubeconfig == "in-cluster":
-        return None
     last = export_bundle.last_export(config.cluster.name).read()
     if last is None:
         return EscrowFacts(None)

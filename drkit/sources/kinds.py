@@ -101,7 +101,7 @@ def expected_sources(config: Config) -> ExpectedSources:
 
 
 def expected_sources_if_any(config: Config) -> ExpectedSources | None:
-    """Return the expected sources, or None if none are configured, as in a pod that only reads vaults."""
+    """Return the expected sources, or None if none are configured, as on a machine that only reads vaults."""
     return expected_sources(config) if config.databases or config.cluster.is_configured else None
 
 

@@ -1,21 +1,15 @@
-"""Models of the ``schedule``, ``cronjobs`` and ``metrics`` sections, which configure unattended jobs."""
+"""Models of the ``schedule`` and ``metrics`` sections, which configure unattended jobs."""
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
 
-from drkit import __version__
 from drkit.common.config.sections import Model
 from drkit.common.config.time_formats import Cron, Seconds, Zone
-
-NAMESPACE_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"
-"""An RFC 1123 label."""
-Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class JobConfig(Model):
@@ -90,31 +84,6 @@ class ScheduleConfig(Model):
     rehearsal: RehearsalJob | None = None
 
 
-class CronJobsConfig(Model):
-    """Settings for ``drkit cronjobs render``. The jobs have the same schedules as with ``drkit schedule``."""
-
-    image: str = Field(default=f"drkit:{__version__}", pattern=r"^[a-z0-9][A-Za-z0-9._/:@-]*$")
-    """The drkit container image that the pods run."""
-    namespace: str = Field(default="drkit", pattern=NAMESPACE_PATTERN)
-    """The namespace of the CronJobs and their Secrets. It must not contain a database that is backed up."""
-    api: list[IPv4Network | IPv6Network] = []
-    """Addresses of the API's Service and the servers. If empty, pods may reach any address on the API's ports."""
-    api_port: Port = 6443
-    """The servers' ``https-listen-port``. Pods may reach the API on this port and on 443."""
-    storage: str = Field(default="2Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
-    """Size of the volume for Borg's cache and drkit's state."""
-    stateless: bool = False
-    """Whether backups keep cache and state in the pod, so that no local-path claim ties them to a node."""
-    storage_class: str | None = None
-    """The StorageClass of the jobs' volumes. Default: the cluster's default class."""
-    scratch: str = Field(default="20Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
-    """Scratch space for the largest database that a deep verification restores."""
-    ports: list[Port] = [443]
-    """Egress ports for notifications and pings."""
-    database_ports: list[Port] = [5432]
-    """Egress ports for external databases. They cannot be derived, because connection strings are secret."""
-
-
 def validate_gateway_url(url: str) -> str:
     """Validate a Pushgateway URL and return it unchanged.
 
@@ -130,15 +99,6 @@ def validate_gateway_url(url: str) -> str:
     return url
 
 
-class MetricsScope(Model):
-    """The subset of metrics that one pod publishes. Set by ``drkit cronjobs render``."""
-
-    name: str
-    """The pod's job, which has its own Pushgateway group."""
-    vaults: list[str] = []
-    """The vaults that the pod sees completely. Each has its own group, which includes its sources."""
-
-
 class MetricsConfig(Model):
     """Where ``drkit schedule`` publishes metrics after each job."""
 
@@ -146,12 +106,3 @@ class MetricsConfig(Model):
     """The URL of a Pushgateway."""
     textfile: Path | None = None
     """For node_exporter's textfile collector: ``NAME.prom``."""
-    part: MetricsScope | None = None
-
-    @property
-    def port(self) -> int | None:
-        """The Pushgateway's port."""
-        if self.push is None:
-            return None
-        parts = urlsplit(self.push)
-        return parts.port or {"http": 80, "https": 443}[parts.scheme]

@@ -19,7 +19,6 @@ from ruamel.yaml.tokens import CommentToken
 from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, state, yaml_validation
-from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import UNION_TAGS, Config
 from drkit.common.errors import ConfigurationError
 
@@ -106,11 +105,7 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
         ConfigurationError: the text is invalid.
     """
     parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
-    config = _resolve_paths(parsed, resolve)
-    # Per-job repositories exist only if the file has a cronjobs section.
-    if "cronjobs" in parsed.model_fields_set:
-        config = config.with_derived_vaults(job_repositories(config))
-    return config.with_wal_vault()
+    return _resolve_paths(parsed, resolve).with_wal_vault()
 
 
 def read_config_text(path: Path) -> str:

@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.common.config.failover_section import FailoverConfig
-from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
+from drkit.common.config.job_sections import MetricsConfig, ScheduleConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.common.config.sections import (
     CLUSTER,
@@ -88,7 +88,6 @@ class Config(Model):
     """URLs that must respond after a restore and during drills."""
     drills: DrillsConfig = DrillsConfig()
     schedule: ScheduleConfig = ScheduleConfig()
-    cronjobs: CronJobsConfig = CronJobsConfig()
     escrow: EscrowConfig = EscrowConfig()
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
@@ -103,7 +102,7 @@ class Config(Model):
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:
-        """The derived vaults (per CronJob, and the default for WAL), each mapped to its configured parent vault."""
+        """The default vault for WAL, mapped to the configured vault whose credentials it uses."""
         return self._derived_vaults
 
     @property
@@ -160,20 +159,7 @@ class Config(Model):
         url = default_wal_url(self.vaults[parent].url)
         vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
         copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
-        copy._derived_vaults = {**self._derived_vaults, WAL: parent}  # noqa: SLF001 - a new instance of this class
-        return copy
-
-    def with_derived_vaults(self, parents: Mapping[str, str]) -> Self:
-        """Return a copy with per-job repositories added as vaults that use their parents' credentials.
-
-        Args:
-            parents: the parent vault of each new name. The name's suffix is also appended to the parent's URL.
-        """
-        derived = {
-            name: self.vaults[parent].with_url_suffix(name.removeprefix(parent)) for name, parent in parents.items()
-        }
-        copy = self.model_copy(update={"vaults": {**self.vaults, **derived}})
-        copy._derived_vaults = dict(parents)  # noqa: SLF001 - a new instance of this class
+        copy._derived_vaults = {WAL: parent}  # noqa: SLF001 - a new instance of this class
         return copy
 
     @property

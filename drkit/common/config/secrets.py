@@ -104,7 +104,7 @@ def find_shared_credentials(config: Config, identify: Callable[[Credential], Has
     """Return one message for each credential that several vaults use.
 
     Args:
-        config: the configuration. Repositories that CronJobs split off a vault count as that vault.
+        config: the configuration. The default vault for WAL counts as its parent.
         identify: returns equal values for equal credentials. The default compares locations and reads nothing.
     """
     users: defaultdict[tuple[str, Hashable], set[str]] = defaultdict(set)

@@ -190,10 +190,6 @@ class VaultConfig(Model):
     def is_remote(self) -> bool:
         return self.url.startswith("ssh://")
 
-    def with_url_suffix(self, suffix: str) -> Self:
-        """Return the settings of a sibling repository with ``suffix`` appended to the URL, and no schedule."""
-        return self.model_copy(update={"url": self.url + suffix, "schedule": None})
-
 
 class CnpgDatabase(Model):
     """All databases of a CloudNativePG cluster, or the named ones."""
@@ -324,7 +320,7 @@ class NotifyConfig(Model):
 
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
-    on: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
+    events: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
     """The events to report: a failure, the recovery from a failure, and a missed run."""
     remind: Seconds = 86400.0
     """The interval between reminders of an ongoing failure."""

@@ -55,9 +55,7 @@ def backup_switches(config: Config) -> list[str]:
 
 def assess_deliveries(config: Config, now: datetime) -> Iterator[Finding]:
     """Yield the reasons why a failed job, or the loss of this machine, could go unnoticed."""
-    if config.cluster.kubeconfig == "in-cluster":  # a pod knows only its own job
-        return
-    if config.notify.urls and "failure" in config.notify.on:
+    if config.notify.urls and "failure" in config.notify.events:
         urls = {f"notify.urls.{number}": secret for number, secret in enumerate(config.notify.urls)}
         yield from _require_delivery(config, NOTIFICATION, urls, now)
     else:

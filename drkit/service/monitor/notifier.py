@@ -183,7 +183,6 @@ class Notifier:
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
         self._switches = backup_switches(config)
-        self._retests = config.cluster.kubeconfig != "in-cluster"  # each pod would send its own
         self._ping_client = PingClient()
         self._load_urls()
 
@@ -252,7 +251,7 @@ class Notifier:
 
     def _retest(self) -> Notification | None:
         """Send a test message after a quiet week, so that a revoked token is noticed before it matters."""
-        last = last_delivery(self._cluster, "notify.urls.0").read() if self._services and self._retests else None
+        last = last_delivery(self._cluster, "notify.urls.0").read() if self._services else None
         if last is None or (self._clock.now() - last.at).total_seconds() < RETEST_SECONDS:
             return None
         return self._test_message if self._deliver(self._test_message) else None
@@ -314,9 +313,9 @@ class Notifier:
             sent = self._state_file.read()
             queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
             reported, active, resolved_keys = queued.merge(
-                sent, *find_alerts(sent), notify_recovery="recovery" in self._notify.on
+                sent, *find_alerts(sent), notify_recovery="recovery" in self._notify.events
             )
-            changes = select_changes(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
+            changes = select_changes(reported, active, resolved_keys, now, self._notify.events, self._notify.remind)
             notification = compose_notification(self._cluster, changes, reported, now) if changes else None
             earlier = {
                 new.subject: queued.first_seen[new.subject] for new in changes.new if new.subject in queued.first_seen

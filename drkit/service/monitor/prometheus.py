@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from urllib.error import URLError
 from urllib.parse import urlsplit
@@ -14,33 +13,22 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from drkit.common import state
-from drkit.common.config.job_sections import MetricsScope, validate_gateway_url
+from drkit.common.config.job_sections import validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.service.monitor.cluster_status import ClusterStatus
-from drkit.service.monitor.gauges import MetricSample, build_samples
+from drkit.service.monitor.gauges import build_samples
 
 _PUSH_TIMEOUT_SECONDS = 30.0
 JOB = "drkit"
 
-PART, VAULT = LABELS = ("part", "vault")
-"""Grouping labels of scoped pushes."""
-_JOB_METRIC_PREFIXES = (
-    "drkit_build_info",
-    "drkit_drill_",
-    "drkit_job_",
-    "drkit_point_verified_",
-    "drkit_verification_",
-)
-_COLLECTED_METRIC = "drkit_collected_timestamp_seconds"
-
 
 class _SampleCollector(Collector):
-    def __init__(self, get_samples: Callable[[], Iterable[MetricSample]]) -> None:
-        self._get_samples = get_samples
+    def __init__(self, get_status: Callable[[], ClusterStatus]) -> None:
+        self._get_status = get_status
 
     def collect(self) -> Iterable[Metric]:
         families: dict[str, Metric] = {}
-        for sample in self._get_samples():
+        for sample in build_samples(self._get_status()):
             family = families.setdefault(sample.name, GaugeMetricFamily(sample.name, sample.help))
             family.add_sample(sample.name, sample.labels, sample.value)
         return families.values()
@@ -48,12 +36,8 @@ class _SampleCollector(Collector):
 
 def status_registry(get_status: Callable[[], ClusterStatus]) -> CollectorRegistry:
     """Return a registry that calls ``get_status`` on every collection."""
-    return _sample_registry(lambda: build_samples(get_status()))
-
-
-def _sample_registry(get_samples: Callable[[], Iterable[MetricSample]]) -> CollectorRegistry:
     result = CollectorRegistry(auto_describe=False)
-    result.register(_SampleCollector(get_samples))
+    result.register(_SampleCollector(get_status))
     return result
 
 
@@ -91,12 +75,11 @@ def check_textfile_path(path: Path) -> None:
         raise UsageError(f"{path.parent} is not a directory", "use node_exporter's --collector.textfile.directory")
 
 
-def push_metrics(status: ClusterStatus, url: str, scope: MetricsScope | None = None) -> None:
+def push_metrics(status: ClusterStatus, url: str) -> None:
     """Replace this cluster's metrics under the job ``drkit`` on a Pushgateway.
 
     Args:
         url: the gateway's URL. It must not contain a password, which other local users could see.
-        scope: restricts the push to one job and its vaults; other groups are left unchanged.
 
     Raises:
         UsageError: the URL is invalid.
@@ -106,13 +89,9 @@ def push_metrics(status: ClusterStatus, url: str, scope: MetricsScope | None = N
         validate_gateway_url(url)
     except ValueError as error:
         raise UsageError(f"--push: {error}") from None
-    for key, group in group_samples(build_samples(status), scope):
-        _push_group(url, _sample_registry(partial(iter, group)), {"cluster": status.cluster, **key})
-
-
-def _push_group(url: str, metrics: CollectorRegistry, key: dict[str, str]) -> None:
+    registry, key = status_registry(lambda: status), {"cluster": status.cluster}
     try:
-        push_to_gateway(url, JOB, metrics, grouping_key=key, timeout=_PUSH_TIMEOUT_SECONDS)
+        push_to_gateway(url, JOB, registry, grouping_key=key, timeout=_PUSH_TIMEOUT_SECONDS)
     except (URLError, OSError, ValueError) as error:
         address = urlsplit(url)
         raise DeliveryFailed(
@@ -142,22 +121,3 @@ def serve_metrics(get_status: Callable[[], ClusterStatus], address: str, port: i
         server.shutdown()
         server.server_close()
         thread.join()
-
-
-def group_samples(
-    all_samples: Sequence[MetricSample], scope: MetricsScope | None
-) -> Iterator[tuple[Mapping[str, str], Sequence[MetricSample]]]:
-    """Yield the Pushgateway groups to replace, each with its grouping labels other than ``cluster``.
-
-    A push replaces an entire group, and a CronJob pod knows only its own job and vaults. With one shared group, pods
-    would erase each other's metrics. If every pod pushed all that it sees, stale and fresh values would coexist.
-    """
-    if scope is None:
-        yield {}, all_samples
-        return
-    yield {PART: scope.name}, [sample for sample in all_samples if sample.name.startswith(_JOB_METRIC_PREFIXES)]
-    for vault in scope.vaults:
-        group = [
-            sample for sample in all_samples if sample.name == _COLLECTED_METRIC or sample.labels.get(VAULT) == vault
-        ]
-        yield {VAULT: vault}, group

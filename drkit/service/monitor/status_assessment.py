@@ -135,7 +135,7 @@ def _check_vaults(facts: StatusFacts) -> Iterator[Finding]:
         yield _loss("points", "there is no recovery point", "drkit backup")
     for vault in facts.vaults:
         holds_wal = vault.name == WAL and facts.continuous
-        if facts.points and vault.reachable and not (vault.points or vault.has_pod_repositories or holds_wal):
+        if facts.points and vault.reachable and not (vault.points or holds_wal):
             text = f"the vault {vault.name} has no backups"
             # If the job succeeds and stores nothing, there is nothing to lose.
             job_succeeds = any(

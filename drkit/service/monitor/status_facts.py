@@ -29,7 +29,6 @@ class VaultFacts:
         unsealed: the number of archives from runs that never sealed a point.
         shrunk_sources: the number of sources with a loss that the user has not accepted.
         busy: whether another process holds the vault's lock.
-        has_pod_repositories: whether CronJob pods write to separate repositories instead of this one.
         coverage: which archives were read recently; None if the vault is unreachable.
         storage_box: the Storage Box that holds the vault, if a token gives access to it.
         storage_box_error: why the Storage Box could not be queried.
@@ -45,7 +44,6 @@ class VaultFacts:
     unsealed: int = 0
     shrunk_sources: int = 0
     busy: bool = False
-    has_pod_repositories: bool = False
     coverage: ReadCoverage | None = None
     storage_box: StorageBox | None = None
     storage_box_error: str = ""

@@ -51,7 +51,6 @@ class FinishedRun(StartedRun):
     Attributes:
         seconds: the duration on the monotonic clock.
         transient: whether the error was marked as transient.
-        sealed: whether the run sealed a recovery point, even a partial one.
     """
 
     ended: Timestamp
@@ -60,7 +59,6 @@ class FinishedRun(StartedRun):
     exit_code: int | None
     summary: str
     transient: bool = False
-    sealed: bool = False
     shrinkage: tuple[Finding, ...] = ()
 
     @property
@@ -231,7 +229,7 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
         job.name for job in (*configured, *((full_backup,) if full_backup else ()))
     )
     if full_backup is not None and f"{BACKUP}/cluster" not in by_name:
-        # An external scheduler, such as Kubernetes, runs one backup job instead of one per vault.
+        # An external scheduler may run one backup job instead of one per vault.
         configured = (full_backup, *configured)
     scheduler_running = state.lock_holder(lock_name(cluster)) is not None
     adopted = adoption_time(cluster).read()
@@ -244,9 +242,8 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
 
 def read_scheduler_facts(config: Config) -> SchedulerFacts:
     """Return whether anything will take the next backup."""
-    in_cluster = bool(config.cronjobs.model_dump(exclude_defaults=True)) or config.cluster.kubeconfig == "in-cluster"
     running = state.lock_holder(lock_name(config.cluster.name)) is not None
-    external = config.schedule.external or (in_cluster and not running)
+    external = config.schedule.external
     return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
 
 

@@ -21,7 +21,6 @@ from drkit.service.schedule import job_process, job_records
 from drkit.service.schedule.job_process import JobProcessResult
 from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore, lock_name
 from drkit.service.schedule.job_summaries import (
-    has_sealed_point,
     is_transient_failure,
     reported_shrinkage,
     summarize_run,
@@ -255,7 +254,6 @@ class JobRunner:
             "exit_code": result.status,
             "summary": self._summarize(result),
             "transient": is_transient_failure(result.stdout),
-            "sealed": has_sealed_point(result.stdout),
             "shrinkage": reported_shrinkage(result.stdout),
         }
 

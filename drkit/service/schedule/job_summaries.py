@@ -43,12 +43,6 @@ def is_transient_failure(stdout: bytes) -> bool:
     return isinstance(error, dict) and error.get("transient") is True
 
 
-def has_sealed_point(stdout: bytes) -> bool:
-    """Return whether a command sealed a recovery point, even a partial one."""
-    document = _parse_output(stdout)
-    return bool(document.get("id")) and "complete" in document
-
-
 def reported_shrinkage(stdout: bytes) -> tuple[Finding, ...]:
     """Return the unaccepted losses that a backup reported."""
     try:

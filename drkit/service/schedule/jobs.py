@@ -82,15 +82,13 @@ class ScheduledJob:
         return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
 
 
-def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tuple[ScheduledJob, ...]:
+def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
 
     Args:
         file: the absolute path of the configuration, which is passed to each command.
-        in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
     """
-    jobs = (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
-    return tuple(job for job in jobs if not (in_pods and job.kind == NOTIFY))  # a pod knows only its own job
+    return (*_backup_jobs(config, file), *_maintenance_jobs(config, file), *_check_jobs(config, file))
 
 
 def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
@@ -114,10 +112,10 @@ def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
     return next((job for job in configured_jobs(config, file) if job.name == name), None)
 
 
-def _backup_jobs(config: Config, file: Path, *, in_pods: bool = False) -> Iterator[ScheduledJob]:
+def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     for vault, settings in config.vaults.items():
-        if settings.schedule is not None and (in_pods or vault not in config.unused_vaults):
+        if settings.schedule is not None and vault not in config.unused_vaults:
             times = CronSchedule(settings.schedule, schedule.time_zone)
             arguments = ("backup", vault, *_common_options(file))
             uses = frozenset(config.vaults_for_group(vault))

@@ -39,8 +39,6 @@ def _review(config: Config, file: Path, history: RestoreHistory) -> Iterator[tup
     owner = find_name_owner(config.cluster.name, besides=file)
     if owner and owner[1].cluster.restored_by != history.restore_id:
         yield f"{owner[0]} still names the old servers", f"drkit adopt --config {shlex.quote(str(owner[0]))}"
-    if config.cronjobs.model_dump(exclude_defaults=True):
-        yield "the CronJobs need the new servers and host keys", "drkit cronjobs render --to DIR, then apply them"
     servers = {created.server.name for created in CreatedServer.all_of(history).values()}
     for key, token in {"cluster.token": config.cluster.token, "drills.token": config.drills.token}.items():
         if token and target.provider == HETZNER and target.token not in (None, token):

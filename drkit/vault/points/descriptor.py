@@ -165,8 +165,8 @@ class PointContents(Value):
     """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
     before_undo: bool = False
     """The point has what an undo was about to overwrite. It is no backup, and is restored only by its id."""
-    restored_by: str | None = None
-    """The setting ``cluster.restored_by``. A later cluster has a greater one. A pod does not know it."""
+    restored_by: str = ""
+    """The setting ``cluster.restored_by``. A later cluster has a greater one."""
     format: int = FORMAT
 
     def label(self, source: SourceEntry) -> str:
@@ -219,7 +219,7 @@ class Summary(Value):
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
     before_undo: bool = False
-    restored_by: str | None = None
+    restored_by: str = ""
     delegated: bool = False
     """Whether it is signed with a delegated key, which has no authority over backups of the cluster."""
 

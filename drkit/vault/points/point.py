@@ -297,7 +297,6 @@ def fallback_message(subject: str, failed_vault: str, next_vault: str, error: Dr
 
 
 def superseded_points(points: Sequence[Point]) -> list[Point]:
-    """Return the backups of a cluster that a restore has replaced, according to the other points."""
-    known = [point for point in points if point.summary.restored_by is not None and not point.summary.delegated]
-    current = max((point.summary.restored_by or "" for point in known), default="")
-    return [point for point in known if point.summary.restored_by != current]
+    """Return the backups of a cluster that a restore has replaced, according to the points with the main signature."""
+    current = max((point.summary.restored_by for point in points if not point.summary.delegated), default="")
+    return [point for point in points if point.summary.restored_by < current]
