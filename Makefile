@@ -7,7 +7,7 @@ PYTEST_ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-database drill test test-slow test-hours test-all test-real lint format bench lock clean
+.PHONY: help setup demo demo-database drill test test-slow test-hours test-all test-real lint format bench lock clean chart push-image
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -80,6 +80,16 @@ lint: setup ## check style, formatting, layers and types
 .PHONY: docs
 docs: setup ## build the documentation into build/site, and check its links
 	@$(PYTHON_ENV)/mkdocs build
+
+chart: setup ## generate the Helm chart's schema, default values and examples again
+	@$(PYTHON_ENV)/python -m tools.chart
+
+ARCH  ?= $(shell kubectl get nodes --output 'jsonpath={.items[0].status.nodeInfo.architecture}' 2>/dev/null)
+DRKIT ?= drkit
+
+push-image: ## build the image for the nodes' architecture, and copy it to them without a registry
+	@tools/engine
+	@bash -o pipefail -c 'tag=$$(tools/image $(ARCH) | tee /dev/stderr | tail -n 1) && docker save "$$tag" | $(DRKIT) kubernetes push-image'
 
 format: setup ## fix formatting and what ruff can fix safely
 	@$(PYTHON_ENV)/ruff check --fix .

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import itertools
 import os
@@ -27,6 +28,7 @@ from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.hetzner import hetzner_openapi
+from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres import stand_in_image
@@ -193,6 +195,15 @@ def borg_server(lab_directory: Path) -> Iterator[BorgServer]:
     with run_borg_server(directory) as running:
         yield running
     shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture(scope="session")
+def admin_image(docker_engine: DockerClient) -> Iterator[Callable[[], str]]:
+    """Yield a function that builds the image of the owner's machine once, and returns its tag."""
+    build = functools.cache(lambda: build_admin_image(docker_engine))
+    yield build
+    if build.cache_info().currsize:
+        docker_engine.images.remove(build())  # each change to drkit makes another one
 
 
 SMALL_SCHEMA = """

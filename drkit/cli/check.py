@@ -18,6 +18,7 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.cli.forwarding import share_keys
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 
@@ -61,6 +62,7 @@ def check(
     if accept_host_key:
         for line in dict.fromkeys(accept_vault_host_keys(config, accept_host_key)):
             reporter().note(f"pinned {line}")
+        share_keys(file)
     report = run_target_checks(config) if targets else run_all_checks(config, file)
     if as_json:
         show_json(report)

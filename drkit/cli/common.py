@@ -23,7 +23,7 @@ from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import fit_table, printable, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
-    from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
+    from drkit.common.progress import JsonReporter, Log, PlainReporter, TerminalReporter
     from drkit.vault.site import Site
 
 
@@ -75,6 +75,16 @@ def reporter() -> PlainReporter | TerminalReporter | JsonReporter:
     from drkit.common.progress import make_reporter
 
     return make_reporter()
+
+
+def job_log() -> Log:
+    """Return the log of a command that runs jobs."""
+    from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, make_log
+
+    log = make_log()
+    if is_verbose() and isinstance(log, JsonLog):
+        os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
+    return log
 
 
 def handle_errors(command: Callable[P, R]) -> Callable[P, R]:

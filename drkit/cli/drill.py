@@ -20,6 +20,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_scenarios
+from drkit.cli.forwarding import configured_release, forward_command
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ def list_scenarios(
     if schema:
         print(schema_text(), end="")
         return
+    forward_command(config_file, configured_release)
     result = scenario_list.list_scenarios(config_file)
     if as_json:
         show_json(result)
@@ -92,7 +94,9 @@ def run(
             metavar="NAME", autocompletion=complete_scenarios, help="Scenarios to run; see drkit drill list."
         ),
     ] = None,
-    suite: Annotated[str, typer.Option("--suite", help="Run all scenarios of this suite in sequence.")] = "",
+    suite: Annotated[
+        str, typer.Option("--suite", help="Run the scenarios of this suite, or the named ones by its rules.")
+    ] = "",
     repeat: Annotated[int, typer.Option("--repeat", min=1, help="Number of runs per scenario.")] = 1,
     database: Annotated[
         str, typer.Option("--cluster", metavar="NAMESPACE/NAME", help="The PostgreSQL cluster. Default: each in turn.")
@@ -153,6 +157,7 @@ def accept(
     from drkit.drill.baseline import accept_baseline
     from drkit.vault.site import read_own_config
 
+    forward_command(config_file)
     config, _ = read_own_config(find_config(config_file))
     baseline = accept_baseline(config.cluster.name, names or (), runs)
     if as_json:
@@ -219,6 +224,8 @@ def report(
 
     if record is not None and trend:
         raise UsageError("expected either RECORD or --trend SCENARIO")
+    if record is None:
+        forward_command(None, configured_release)
     if trend:
         result = report_trend(trend)
         if as_json:

@@ -20,7 +20,7 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 
 _COMMAND_GROUPS = {
-    "Set up": "init check keys",
+    "Set up": "init check keys kubernetes",
     "Back up": "backup verify points find prune accept-loss vault",
     "Restore": "undo restore restore-table extract adopt teardown runbook",
     "Rehearse": "rehearse drill audit",

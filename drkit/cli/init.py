@@ -14,6 +14,7 @@ from drkit.common.errors import UsageError
 _TO_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
 _SPARE_HELP = "An existing host for a rebuild outside Hetzner. Repeat it for each node, servers first."
+_KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 
 
@@ -45,6 +46,7 @@ def init(
         bool, typer.Option("--no-traffic", help="The cluster has no public traffic to move.")
     ] = False,
     external: Annotated[bool, typer.Option("--external-schedule", help="Another scheduler runs the jobs.")] = False,
+    kubernetes: Annotated[bool, typer.Option("--kubernetes", help=_KUBERNETES_HELP)] = False,
     config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
@@ -66,6 +68,8 @@ def init(
         show_json(config_schema())
         return
     _check_database_option(database, kubeconfig)
+    if kubernetes and (database or external):
+        raise UsageError("--kubernetes cannot be combined with --database or --external-schedule")
     login = SshLogin(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
     request = InitRequest(
         to=to or default_config(),
@@ -82,6 +86,7 @@ def init(
         ),
         host_key=accept_host_key,
         upload_keys=upload_keys,
+        kubernetes=kubernetes,
         config_only=config_only,
         force=force,
         as_json=as_json,

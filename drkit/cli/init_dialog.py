@@ -28,6 +28,7 @@ from drkit.service.monitor.deliveries import backup_switches
 from drkit.service.monitor.status_report import render_status_text
 from drkit.service.read_status import read_status
 from drkit.setup import config_file
+from drkit.setup.chart.chart_values import enable_chart
 from drkit.setup.checks.hetzner_checks import probe_token
 from drkit.setup.complete_config import SetupChoices, relocate_vaults
 from drkit.setup.discover import (
@@ -60,6 +61,7 @@ class InitRequest:
     choices: SetupChoices = field(default_factory=SetupChoices)
     host_key: str = ""
     upload_keys: bool = False
+    kubernetes: bool = False
     config_only: bool = False
     force: bool
     as_json: bool
@@ -101,6 +103,8 @@ def _set_up(request: InitRequest) -> None:
         _require_same_setup(request)
         for message in relocate_vaults(file, location) if location else ():
             reporter().note(message)
+    if request.kubernetes:
+        enable_chart(file)
     steps = _show_steps(request, complete_config(file, _read_choices(request), request.ask))
     connect_vaults(file, request.host_key, partial(request.ask, default=False), upload=request.upload_keys)
     with reporter() as progress:
@@ -144,11 +148,12 @@ def _create_setup(request: InitRequest) -> SetupResult:
 
 def _find_next_step(request: InitRequest, found: DiscoveredCluster) -> str:
     """Return what the user has to do before a new setup can take a backup."""
+    init = "drkit init --kubernetes" if request.kubernetes else "drkit init"
     if not (found.database or found.machines):
-        return "drkit init --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
+        return f"{init} --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
     if not found.vault:
-        return "drkit init --vault ssh://USER@HOST:PORT/./DIR"
-    return "review the file, then run: drkit init" if request.config_only else ""
+        return f"{init} --vault ssh://USER@HOST:PORT/./DIR"
+    return f"review the file, then run: {init}" if request.config_only else ""
 
 
 def _require_same_setup(request: InitRequest) -> None:
@@ -283,8 +288,8 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
     if not discovery.name:
         name = _ask_for_name(name, request.to)
     while not vault:
-        print_line("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
-        answer = typer.prompt("Store them in", default=directory)
+        print_line(f"Backups go to {'' if request.kubernetes else 'a directory, or to '}ssh://USER@HOST:PORT/./DIR.")
+        answer = typer.prompt("Store them in", default=None if request.kubernetes else directory)
         try:
             location = parse_vault_location(answer.strip())
             require_creatable(location)

@@ -18,6 +18,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_vaults
+from drkit.cli.forwarding import share_keys
 from drkit.common.clock import format_timestamp
 from drkit.common.text_format import printable, printable_message
 
@@ -70,6 +71,7 @@ def export(
     if to is None and paper_copy is None:
         to = export_bundle.default_bundle_path(config)
     result = export_bundle.export_escrow(config, file, to, paper_copy, SystemClock().now())
+    share_keys(config_file)
     if as_json:
         show_json(result)
     else:
@@ -113,6 +115,7 @@ def check(
             print_line("decryption was not tested; run: drkit keys check --identity FILE")
         return
     verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), identity)
+    share_keys(config_file)
     if as_json:
         show_json(verified)
         return
@@ -175,6 +178,7 @@ def rotate_passphrase(
     from drkit.common.config.loader import find_config, load_config
 
     changed = replace_passphrase(load_config(find_config(config_file)), vault, reporter())
+    share_keys(config_file)
     if as_json:
         show_json({"changed": changed})
         return
@@ -192,6 +196,7 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
     from drkit.common.config.loader import find_config
 
     rotation = replace_signing_key(find_config(config_file), reporter())
+    share_keys(config_file)
     if as_json:
         show_json(rotation)
         return

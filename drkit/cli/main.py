@@ -18,6 +18,7 @@ from drkit.cli import (
     drill,
     init,
     keys,
+    kubernetes,
     points,
     rehearse,
     restore,
@@ -59,6 +60,7 @@ audit.add_to(app)
 runbook.add_to(app)
 keys.add_to(app)
 schedule.add_to(app)
+kubernetes.add_to(app)
 support_bundle.add_to(app)
 for plugin in entry_points(group="drkit.commands"):
     plugin.load()(app)

@@ -14,6 +14,7 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    job_log,
     print_line,
     print_notice,
     print_table,
@@ -21,10 +22,12 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_jobs
+from drkit.cli.forwarding import find_release, forward_command, run_in_cluster
 from drkit.common.text_format import format_duration, printable
 
 if TYPE_CHECKING:
-    from drkit.common.progress import Log
+    from drkit.service.in_cluster.chart_release import ChartRelease
+    from drkit.service.schedule.job_records import FinishedRun
     from drkit.service.schedule.schedule_overview import JobOverview
 
 
@@ -67,8 +70,8 @@ def once(
 ) -> None:
     """Run one job now and exit with its exit code.
 
-    For external schedulers such as Kubernetes. Job records, pings, notifications and metrics work as with `schedule
-    run`.
+    Job records, pings, notifications and metrics work as with `schedule run`, so another scheduler can call this. With
+    the Helm chart, the job runs in the cluster.
     """
     from drkit.common.config.time_formats import parse_duration
     from drkit.common.errors import UsageError
@@ -79,19 +82,26 @@ def once(
         retry_seconds = parse_duration(retry_for)
     except ValueError as error:
         raise UsageError(f"--retry-for {retry_for}: {error}") from error
-    result = run_job_once(config_file, name, _job_log(), retry_seconds=retry_seconds)
+    if release := find_release(config_file):
+        result = _run_job_in_cluster(release, name)
+    else:
+        result = run_job_once(config_file, name, job_log(), retry_seconds=retry_seconds)
     if as_json:
         show_json({"job": name, **to_document(result)})
     raise typer.Exit(result.exit_status)
 
 
-def _job_log() -> Log:
-    from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, make_log
+def _run_job_in_cluster(release: ChartRelease, name: str) -> FinishedRun:
+    from drkit.service.in_cluster.remote_history import find_remote_job, run_cronjob
+    from drkit.service.schedule.jobs import CRONJOB_KINDS
 
-    log = make_log()
-    if is_verbose() and isinstance(log, JsonLog):
-        os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
-    return log
+    job = find_remote_job(release, name)
+    if job is None or job.kind not in CRONJOB_KINDS:
+        raise typer.Exit(run_in_cluster(release))
+    with reporter() as progress:
+        result = run_cronjob(release, job, progress)
+        progress.note(f"{result.outcome}: {result.summary}")
+    return result
 
 
 @handle_errors
@@ -114,7 +124,7 @@ def run(
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
-    run_scheduler(config_file, _job_log())
+    run_scheduler(config_file, job_log())
 
 
 @handle_errors
@@ -155,6 +165,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.service.schedule.schedule_overview import read_overview
     from drkit.vault.site import read_own_config
 
+    forward_command(config_file)
     overview = read_overview(*read_own_config(config_file))
     if as_json:
         show_json(overview)

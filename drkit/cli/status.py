@@ -19,6 +19,7 @@ from drkit.cli.common import (
     show_json,
     write_report,
 )
+from drkit.cli.forwarding import forward_command, search_release
 from drkit.common.errors import NOT_SAFE
 from drkit.common.redaction import mask
 
@@ -47,14 +48,18 @@ def status(
     """Show whether the cluster could be restored right now.
 
     The answer is safe, at risk or would be lost, followed by what to fix. Exits with 0 only if it is safe. With
-    --verbose, also shows every source, vault, drill, restore and job.
+    --verbose, also shows every source, vault, drill, restore and job. With the Helm chart, a kubeconfig is enough.
     """
+    from drkit.service.in_cluster.remote_history import read_remote_status
     from drkit.service.monitor import status_report
     from drkit.service.monitor.cluster_status import SAFE
     from drkit.service.read_status import read_status
     from drkit.vault.site import open_site
 
-    result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
+    if release := search_release(config_file):
+        result, vault_error = read_remote_status(release), None
+    else:
+        result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
     if html is not None:
         write_report(html, status_report.render_status_html(result))
     if vault_error is not None:
@@ -154,6 +159,7 @@ def notify(
     from drkit.service.read_status import read_status
     from drkit.vault.site import open_site
 
+    forward_command(config_file)
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(site.config, SystemClock(), progress)

@@ -19,7 +19,9 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_vaults
+from drkit.cli.forwarding import configured_release, forward_command
 from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError
 from drkit.common.text_format import printable
 
 
@@ -87,6 +89,7 @@ def accept_loss(
     from drkit.backup.accept_loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
     from drkit.vault.site import open_site
 
+    forward_command(config_file)
     names = losses or []
     site = open_site(config_file, pruning=only_reads_vaults(names))
     with reporter() as progress:
@@ -125,6 +128,10 @@ def forget(
     site = open_site(config_file)
     with reporter() as progress:
         forget_vault(site, name, confirm_by_name(site, confirm), progress)
+    if release := configured_release(config_file):
+        answer = release.run(["vault", "forget", name, "--confirm", site.config.cluster.name])
+        if answer.status:
+            raise DrkitError(f"drkit in the cluster has not forgotten the vault: {answer.stderr}")
     if as_json:
         show_json({"forgotten": name})
     else:

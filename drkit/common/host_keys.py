@@ -104,8 +104,13 @@ def write_known_hosts(
         stale = [words[:3] for words in found if "@revoked" not in words]
         lines += [line for line in other.read_text("utf-8", "replace").splitlines() if line.split()[:3] not in stale]
     for host, trusted in keys.items():
-        lines += [f"{host if port == SSH_PORT else f'[{host}]:{port}'} {key}" for key in trusted]
+        lines += [f"{known_hosts_name(host, port)} {key}" for key in trusted]
     state.write_durably(file, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
+
+
+def known_hosts_name(host: str, port: int) -> str:
+    """Return the first field of a host's line in known_hosts."""
+    return host if port == SSH_PORT else f"[{host}]:{port}"
 
 
 def _known_lines(host: str, port: int, file: Path | None) -> str:
@@ -120,7 +125,7 @@ def _find_host(host: str, port: int, file: Path) -> str:
     """Return the host's lines in a known_hosts file. Unlike paramiko, ssh-keygen understands patterns and markers."""
     if not file.exists():
         return ""
-    name = host if port == SSH_PORT else f"[{host}]:{port}"
+    name = known_hosts_name(host, port)
     result = process.run(["ssh-keygen", "-F", name.lower(), "-f", str(file)], deadline=_SCAN_SECONDS)
     return result.stdout.decode(errors="replace")
 

@@ -26,7 +26,7 @@ from drkit.drill.report.trend import Trend, build_trend
 from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.drill.verdict import OUTCOMES, DrillFiles, Verdict
 
-RECORD_SUFFIX, VERDICT_SUFFIX = ".jsonl", ".verdict.json"
+RECORD_SUFFIX, VERDICT_SUFFIX, SUITE_SUFFIX = ".jsonl", ".verdict.json", ".suite.json"
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
 _RECORD_HINT = "pass the JSON Lines file whose path `drkit drill run` printed, with the same version of drkit"
 _LOCK_TIMEOUT = 60.0
@@ -152,9 +152,17 @@ def write_reports(record: Path, verdict: Verdict, entries: Sequence[RecordEntry]
 
 def store_suite(result: SuiteResult, ended: datetime) -> SuiteResult:
     """Write a suite's result, and return it with the path."""
-    path = drills_dir() / f"{run_name(result.suite, ended)}.suite.json"
+    path = drills_dir() / f"{run_name(result.suite, ended)}{SUITE_SUFFIX}"
     StateFile(path, SuiteResult, default=result).write(result)
     return result.replace(reports=(path,))
+
+
+def newest_suite(*, since: datetime) -> SuiteResult | None:
+    """Return the result of the last suite, if it has ended at ``since`` (UTC) or later."""
+    path = max(drills_dir().glob(f"*{SUITE_SUFFIX}"), default=None)
+    if path is None or path.name < run_name("", since):
+        return None
+    return StateFile[SuiteResult | None](path, SuiteResult, default=None).read()
 
 
 def read_verdicts(directory: Path) -> tuple[list[Verdict], list[str]]:

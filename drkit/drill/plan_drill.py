@@ -27,7 +27,7 @@ from drkit.drill.preconditions import (
     replication_problems,
     unfinished_restores,
 )
-from drkit.drill.refusals import NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
+from drkit.drill.refusals import DELETE_POD, NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
 from drkit.drill.request_paths import trace_request_paths
 from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill, RequestPath
 from drkit.drill.scenario_model import Scenario
@@ -48,6 +48,7 @@ class DrillPlan:
         run: the drill's id.
         faults: in the order of the drill's injections, like ``assessments``.
         baseline: the cluster's health at planning time.
+        breaks_own_node: whether a fault affects the node that drkit runs on.
         applied_patches: the numbers of the patches that must survive the drill.
     """
 
@@ -60,6 +61,7 @@ class DrillPlan:
     refusals: tuple[Finding, ...]
     applied_patches: frozenset[int]
     paths: Mapping[str, RequestPath]
+    breaks_own_node: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +73,8 @@ class DrillTask:
     database: str
     goals: GoalPolicy
     forced: Collection[str]
+    may_move: bool = False
+    """Whether a pod on another node takes the drill over if it would break this node."""
 
 
 def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None = None) -> DrillPlan:
@@ -108,6 +112,10 @@ def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None =
         baseline=baseline,
         refusals=(*find_refusals(drill, facts), *warnings),
         applied_patches=frozenset(patch.number for patch in patches if patch.in_effect),
+        breaks_own_node=any(
+            facts.local_node in assessment.affected_nodes and injection.fault != DELETE_POD
+            for injection, assessment in zip(drill.injections, assessments, strict=True)
+        ),
     )
 
 

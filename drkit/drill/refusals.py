@@ -45,6 +45,10 @@ class NotApplicable(PreflightFailed):
     """A scenario does not fit this cluster, or is not allowed on it. A suite skips it."""
 
 
+class NeedsOtherNode(NotApplicable):
+    """A drill would break the node that drkit's pod runs on, and a pod on another node takes it over."""
+
+
 def require_applicable(refusals: Iterable[Finding]) -> None:
     """Raise ``NotApplicable`` if a refusal would be the same every night."""
     lasting = [

@@ -30,7 +30,7 @@ from drkit.drill.pod_spread import read_spread
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
 from drkit.drill.record import LEASE_ACQUIRED, LEFT_BEHIND, BeginEntry, RecordEntry, Recorder, read_record
-from drkit.drill.refusals import FORCEABLE, blocking_refusals, require_applicable
+from drkit.drill.refusals import FORCEABLE, NOT_ALLOWED, NeedsOtherNode, blocking_refusals, require_applicable
 from drkit.drill.resolved_scenario import PATCHES_KEPT, SQL_KINDS, SQL_WRITE
 from drkit.drill.side_effects import drop_probe_databases, record_side_effects, revert_side_effects
 from drkit.drill.target_cluster import DrillCluster
@@ -51,6 +51,8 @@ def run_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease, reporter
         DrkitError: the drill failed. The faults were reverted.
     """
     plan = plan_drill(cluster, task, lease)
+    if task.may_move and _needs_other_node(plan):
+        raise NeedsOtherNode("it affects the node of this pod, so it continues on another node")
     require_applicable(plan.refusals)
     _enforce_refusals(plan.refusals, task.forced, reporter)
     record = history.record_path(plan.run)
@@ -95,6 +97,13 @@ def run_on_copy(
     )
     run_phases(record, _begin_entry(copy, plan), components, reporter)
     return _judge_and_report(record)
+
+
+def _needs_other_node(plan: DrillPlan) -> bool:
+    """Return False for a drill that would be skipped anyway, so that no other node gets root's key for nothing."""
+    is_allowed = all(refusal.code != NOT_ALLOWED for refusal in plan.refusals)
+    is_possible = not any(assessment.obstacle for assessment in plan.assessments)
+    return plan.breaks_own_node and is_allowed and is_possible and len(plan.snapshot.nodes) > 1
 
 
 def _judge_and_report(record: Path) -> Verdict:
@@ -182,7 +191,7 @@ def _final_entries(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -
 
 def _acquired_leases(cluster: DrillCluster, plan: DrillPlan, recorder: Recorder) -> Iterator[RecordEntry]:
     databases = {ref for path in plan.paths.values() for ref in path.databases}
-    for lease in LeaseView.read_all(cluster.kube) if databases else ():  # a CronJob may list them, but not get them
+    for lease in LeaseView.read_all(cluster.kube) if databases else ():  # a pod may list them, but not get them
         now = recorder.at()
         if lease.ref in databases and lease.acquired and (SystemClock().now() - lease.acquired).total_seconds() < now:
             yield ClusterChange(LEASE_ACQUIRED, str(lease.ref), timestamp=lease.acquired).to_event(now, within=now)

@@ -11,6 +11,7 @@ from drkit.cluster.views.postgres_views import PostgresView
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import find_config
+from drkit.common.config.pod_config import DRILLS_COMPONENT, own_component
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
@@ -18,7 +19,7 @@ from drkit.common.text_format import format_duration
 from drkit.drill import history
 from drkit.drill.baseline import GoalPolicy
 from drkit.drill.plan_drill import DrillPlan, DrillTask, plan_drill
-from drkit.drill.refusals import NotApplicable, blocking_refusals, check_forceable, require_applicable
+from drkit.drill.refusals import NeedsOtherNode, NotApplicable, blocking_refusals, check_forceable, require_applicable
 from drkit.drill.report.suite_report import (
     CLAIMS,
     FAILED,
@@ -46,7 +47,7 @@ Scenarios = Sequence[tuple[ScenarioFile, Scenario]]
 
 @dataclass(frozen=True, kw_only=True)
 class DrillRequest:
-    """The scenarios to run: either by name, or those of a suite. ``forced`` names the refusals to override."""
+    """The scenarios to run: those in ``names``, or else all of ``suite``. ``forced`` names the refusals to override."""
 
     config_file: Path | None = None
     names: Sequence[str] = ()
@@ -112,13 +113,13 @@ def preview_suite(request: DrillRequest, reporter: Reporter) -> SuitePreview:
 
 
 def _open(request: DrillRequest, reporter: Reporter) -> tuple[DrillCluster, Scenarios]:
-    if bool(request.names) == bool(request.suite):
-        raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
+    if not (request.names or request.suite):
+        raise UsageError("expected NAME… or --suite NAME; see drkit drill list")
     file = find_config(request.config_file)
-    if request.suite:
-        scenarios = load_suite(request.suite, file)
-    else:
+    if request.names:
         scenarios = load_scenarios(find_scenario(name, file) for name in request.names)
+    else:
+        scenarios = load_suite(request.suite, file)
     check_forceable(request.forced)  # a usage error comes before an error in the configuration
     config, _ = read_own_config(file)  # verdicts are recorded under the name
     for name in config.drills.windows.keys() - {entry.name for entry in find_scenarios(file)}:
@@ -140,6 +141,7 @@ def _list_tasks(cluster: DrillCluster, scenarios: Scenarios, request: DrillReque
             database=database,
             goals=goals,
             forced=request.forced,
+            may_move=own_component() == DRILLS_COMPONENT,
         )
         for entry, scenario in scenarios
         for database in (databases if databases and scenario.needs_database else [""])
@@ -188,5 +190,6 @@ def _not_run(task: DrillTask, error: DrkitError) -> SkippedScenario:
     return SkippedScenario(
         scenario=drill_name(task.name, task.database),
         state=SKIPPED if isinstance(error, NotApplicable) else state,
+        moved=task.name if isinstance(error, NeedsOtherNode) else "",
         reason="; ".join(line.removeprefix(f"{task.name}: ") for line in mask(error.message).splitlines()),
     )

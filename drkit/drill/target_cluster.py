@@ -62,7 +62,7 @@ class DrillCluster:
     @property
     def own_pod(self) -> str:
         """The name of the pod that drkit runs in, or an empty string."""
-        return socket.gethostname() if self.config.cluster.kubeconfig == "in-cluster" else ""
+        return socket.gethostname() if self.config.is_in_pod else ""
 
     @property
     def target_health(self) -> Callable[[], Sequence[TargetHealth]] | None:
@@ -155,7 +155,7 @@ def _api_access(config: Config, servers: list[Node]) -> ApiAccess:
     """Return the API credentials. With ``kubeconfig: ssh``, read a server's admin kubeconfig."""
     if isinstance(config.cluster.kubeconfig, Path):
         return kubeconfig.load_kubeconfig(config.cluster.kubeconfig)
-    if config.cluster.kubeconfig == "in-cluster":
+    if config.is_in_pod:
         return kubeconfig.load_in_cluster_access()
     for node in servers:
         content = node.read(KUBECONFIG)

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, Object, list_items
+from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_items
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import join_truncated, printable
@@ -46,7 +46,8 @@ def _find_pull_failures(context: RestoreContext, *, seconds: float) -> list[str]
     is_rebuild, namespaces = context.plan.mode.is_rebuild, context.plan.namespaces
 
     def list_pods(api: KubeApi) -> list[Object]:
-        return [pod for pod in list_items(api, "/api/v1/pods") if is_rebuild or fields.namespace(pod) in namespaces]
+        pods = (pod for pod in list_items(api, "/api/v1/pods") if not is_drkit_object(pod))  # adoption brings its image
+        return [pod for pod in pods if is_rebuild or fields.namespace(pod) in namespaces]
 
     # A diagnosis must neither hide the step's own error nor fail a finished restore.
     with suppress(DrkitError, process.DeadlineExceeded):

@@ -32,7 +32,7 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
         trusted = server.host_keys or tuple(
             f"{key.kind} {key.key}" for key in host_keys.trusted_host_keys(server.address, port, ssh.known_hosts)
         )
-        # A CronJob reaches an agent at the address that its Node reports.
+        # A pod reaches an agent at the address that its Node reports.
         keys |= dict.fromkeys((server.address, *server.public, *server.private, *created.node.addresses), trusted)
     host_keys.write_known_hosts(file, keys, port, others=[old.known_hosts, *([ssh.known_hosts] if ssh.jump else [])])
     return ssh.model_copy(update={"known_hosts": file})

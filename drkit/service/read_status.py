@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -30,9 +30,12 @@ from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
 from drkit.restore.previous_restores import find_unadopted
 from drkit.restore.restore_report import RestoreReport
+from drkit.service.in_cluster.chart_release import ChartRelease
+from drkit.service.in_cluster.published_escrow import read_published_escrow
+from drkit.service.in_cluster.remote_history import read_remote_status
 from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.deliveries import assess_deliveries
-from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_assessment import add_local_facts, assess_status
 from drkit.service.monitor.status_facts import (
     DrillFacts,
     EscrowFacts,
@@ -64,7 +67,25 @@ _NO_REPOSITORY = "there is no repository yet"
 
 
 def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitError | None]:
-    """Return the cluster's status, and the error if no vault could be read."""
+    """Return the cluster's status, and the error if no vault could be read.
+
+    With the Helm chart, drkit in the cluster determines it. If that gives no answer, it is what this machine can see.
+    """
+    config = site.config
+    if not config.is_remote_control:
+        return _read_here(site, reporter, assess_deliveries(config, SystemClock().now()))
+    try:
+        status = read_remote_status(ChartRelease.of(config))
+    except DrkitError as error:
+        message = f"drkit is not working in the cluster: {error.message}"
+        return _read_here(site, reporter, [Finding(subject="chart", message=message, hint=error.hint)])
+    restores = read_latest_restores(state.state_dir() / "reports", config.cluster.name, partial(measures_rto, config))
+    return add_local_facts(status, read_escrow_facts(config, site.file), restores), None
+
+
+def _read_here(
+    site: Site, reporter: Reporter, deliveries: Iterable[Finding]
+) -> tuple[ClusterStatus, DrkitError | None]:
     config = site.config
     # Read the records first: a backup sealed after the vaults were listed would look missing.
     recorded = read_all_recorded_archives(site.vaults, config.cluster.name)
@@ -72,10 +93,10 @@ def read_status(site: Site, reporter: Reporter) -> tuple[ClusterStatus, DrkitErr
     now = SystemClock().now()
     facts = replace(
         gather_facts(config, site.vaults, site.verifier, recorded, listings, now),
-        jobs=job_records.read_job_facts(config, site.file, now),
+        jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
         escrow=read_escrow_facts(config, site.file),
-        deliveries=tuple(assess_deliveries(config, now)),
+        deliveries=tuple(deliveries),
         unadopted=summary.restore_id if (summary := find_unadopted(config)) else "",
         targets=tuple(_assess_targets(site, listings, recorded, reporter)),
         continuous=read_continuous_status(site, reporter),
@@ -248,6 +269,8 @@ def read_escrow_facts(config: Config, file: Path) -> EscrowFacts:
 
     ``drkit check`` also compares the Borg keys.
     """
+    if config.is_in_pod:
+        return read_published_escrow(file)
     last = export_bundle.last_export(config.cluster.name).read()
     if last is None:
         return EscrowFacts(None)

@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 
 import pyrage
 
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.backup.escrow.export_bundle import generated_key_path
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
@@ -21,8 +20,9 @@ from drkit.cluster.views.node_view import NodeView
 from drkit.cluster.views.workload_views import WORKLOAD_VIEWS
 from drkit.common import state
 from drkit.common.config import loader, secrets
-from drkit.common.config.loader import KeyPath, load_config, update_config
+from drkit.common.config.loader import load_config, update_config
 from drkit.common.config.model import Config
+from drkit.common.config.references import KeyPath, find_secret_references
 from drkit.common.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.redaction import register_secret

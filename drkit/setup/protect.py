@@ -19,7 +19,7 @@ from drkit.common.progress import Reporter
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.read_status import read_status
-from drkit.service.schedule.install_service import install_schedule
+from drkit.setup.chart.chart_values import add_chart_settings, link_values, require_dead_mans_switch
 from drkit.setup.checks.hetzner_checks import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
@@ -31,6 +31,7 @@ from drkit.setup.complete_config import (
     add_target,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
+from drkit.setup.start_jobs import start_jobs
 from drkit.vault.site import Site, open_site
 
 SOURCES = "sources"
@@ -46,6 +47,9 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     target = list(_attempt("target", add_target(file, choices)))
     yield from target
     yield from _attempt("token", add_read_token(file, choices.read_token))
+    if load_config(file).kubernetes:
+        yield from _attempt("chart", add_chart_settings(file))
+        yield from _attempt("chart", link_values(file, Path.cwd()))
     if choices.token and not any(step.is_failure for step in target) and file.with_name(TOKEN_FILE).exists():
         config = load_config(file)
         yield check_token_scope(config, choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
@@ -58,9 +62,12 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterato
     """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
 
     Raises:
+        ConfigurationError: the Helm chart would have no dead man's switch.
         DrkitError: nothing could be backed up.
     """
     site = open_site(file, claim_name=True)
+    if site.config.kubernetes:
+        require_dead_mans_switch(site.config)
     if has_new_sources or _needs_backup(site, reporter):
         report = backup(site, BackupRequest(), lambda _: None, reporter)
         if report.has_failures:
@@ -71,13 +78,15 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterato
         yield from _attempt("verification", _verify(site, reporter))
     yield from _attempt("escrow", _export_bundle(site))
     yield from _attempt("notification", _send_test(site, reporter))
-    schedule = install_schedule(site.config, file)
-    yield schedule.replace(severity=Severity.WARNING) if schedule.is_failure else schedule
+    for step in start_jobs(file, reporter):  # a host without systemd can still run the scheduler in another way
+        yield step.replace(severity=Severity.WARNING) if step.is_failure and not site.config.kubernetes else step
 
 
 def _needs_backup(site: Site, reporter: Reporter) -> bool:
     status, _ = read_status(site, reporter)
-    return any(finding.is_failure and finding.subject.startswith(_FIXED_BY_A_BACKUP) for finding in status.findings)
+    # With the chart, only the cluster archives WAL.
+    fixed = tuple(subject for subject in _FIXED_BY_A_BACKUP if subject != "wal/" or not site.config.kubernetes)
+    return any(finding.is_failure and finding.subject.startswith(fixed) for finding in status.findings)
 
 
 def _attempt(subject: str, messages: Iterator[str]) -> Iterator[Finding]:

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from drkit import __version__
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import process, state
 from drkit.common.config import secrets
 from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
+from drkit.common.config.references import find_secret_references
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.redaction import mask_credentials
 from drkit.common.text_format import printable_lines

@@ -121,6 +121,12 @@ def continuous_archives(site: Site, reporter: Reporter) -> list[ContinuousArchiv
     return [archive for kind in KINDS.values() if (archive := kind.continuous_archive(site, reporter))]
 
 
+def release_unused(config: Config, reporter: Reporter) -> None:
+    """Remove drkit's replication slots from the servers that are no longer archived. Errors become warnings."""
+    for kind in KINDS.values():
+        kind.release(config, reporter, everything=False)
+
+
 def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousStatus, ...]:
     """Return the recovery periods and the lag of each continuously archived source, as of now."""
     now = SystemClock().now()

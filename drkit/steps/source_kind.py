@@ -144,6 +144,9 @@ class SourceKind(Generic[D]):
         """Return what is archived between backups, if that is configured."""
         return None
 
+    def release(self, config: Config, reporter: Reporter, *, everything: bool) -> None:
+        """Remove what continuous archiving keeps on the servers that are no longer archived, or on all of them."""
+
     def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
         """Stop the writes to its sources for ``backup --final``. They stay stopped if the block succeeds."""
         return nullcontext()

@@ -28,6 +28,7 @@ _DOWNLOAD_SECONDS = 1800.0
 _DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 KUBERNETES_VERSION = "1.34.3"
+HELM_VERSION = "4.2.0"
 ETCD_VERSION = "3.5.16"
 
 
@@ -39,6 +40,11 @@ def ensure_kubernetes() -> dict[str, Path]:
     """
     specs = [f"kubernetes-{part} =={KUBERNETES_VERSION}" for part in ("server", "node", "client")]
     return ensure_conda_programs(f"kubernetes-{KUBERNETES_VERSION}", specs, KUBERNETES_PROGRAMS)
+
+
+def ensure_helm(version: str = HELM_VERSION) -> Path:
+    """Return Helm, which needs no other file."""
+    return ensure_conda_programs(f"helm-{version}", [f"kubernetes-helm =={version}"], ["helm"])["helm"]
 
 
 def ensure_conda_programs(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import pytest
 import yaml
+from drkit.service.cronjobs.kustomize import render_tree, write_tree
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
@@ -23,7 +24,6 @@ from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
-from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import suspend

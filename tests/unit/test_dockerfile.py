@@ -6,6 +6,7 @@ import re
 import tomllib
 
 from drkit.service.cronjobs.cronjob_objects import USER
+
 from tests.support import ROOT
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
-
-from pydantic import BaseModel
 
 from drkit.backup.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.cluster import k3s
 from drkit.cluster.nodes.datastore_type import inspect_server
 from drkit.common import host_keys
 from drkit.common.config import secrets
-from drkit.common.config.loader import KeyPath, edit_config
+from drkit.common.config.loader import edit_config
 from drkit.common.config.model import Config
-from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, VaultConfig, VaultSsh
+from drkit.common.config.references import KeyPath, SecretReference, find_secret_references, key_file_name
+from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
@@ -47,18 +44,6 @@ _DESCRIPTIONS = {
     "known_hosts": "host keys",
     "kubeconfig": "the cluster's kubeconfig",
 }
-
-_BUNDLED_FILE_SETTINGS: tuple[tuple[type[BaseModel], str], ...] = (
-    (SshConfig, "key"),
-    (SshConfig, "known_hosts"),
-    (VaultSsh, "key"),
-    (VaultSsh, "prune_key"),
-    (VaultSsh, "known_hosts"),
-    (VaultConfig, "key_file"),
-    (ClusterConfig, "kubeconfig"),
-)
-"""All other paths in the configuration are specific to this machine."""
-_UNSAFE_CHARACTERS = re.compile(r"[^A-Za-z0-9_-]+")
 
 
 @dataclass(frozen=True)
@@ -133,7 +118,7 @@ def _build_material(
             "the configuration, with secrets as file paths",
             CONFIG,
             bundled_config.encode(),
-            fingerprint_input=_canonical_config(config),
+            fingerprint_input=canonical_config(config),
         )
     ]
     items += [
@@ -150,22 +135,10 @@ def _build_material(
     return KeyMaterial(config.cluster.name, tuple(vaults), public_keys, tuple(items), tuple(collector.missing))
 
 
-def _canonical_config(config: Config) -> bytes:
-    """Leave out the defaults, so that a new setting in an upgrade does not make the bundle outdated."""
-    return json.dumps(config.model_dump(mode="json", exclude_defaults=True), sort_keys=True).encode()
-
-
-@dataclass(frozen=True)
-class SecretReference:
-    """A setting in ``drkit.yaml`` that refers to a secret or a file."""
-
-    config_path: KeyPath
-    value: Secret | Path
-
-    @property
-    def name(self) -> str:
-        """The dotted key, such as ``vaults.cluster.passphrase``."""
-        return ".".join(map(str, self.config_path))
+def canonical_config(config: Config) -> bytes:
+    """Return the settings without defaults, so that a new setting in an upgrade does not make a bundle outdated."""
+    document = config.model_dump(mode="json", exclude_defaults=True, exclude={"kubernetes"})  # no restore needs it
+    return json.dumps(document, sort_keys=True).encode()
 
 
 class _Collector:
@@ -220,10 +193,7 @@ class _Collector:
             return
         key = str(reference.config_path[-1])
         try:
-            if isinstance(reference.value, Secret):
-                content = f"{secrets.fetch(reference.value, reference.name)}\n".encode()
-            else:
-                content = _read_file(reference.value, reference.name)
+            content = read_reference(reference)
         except ConfigurationError as error:
             self.missing.append(
                 MissingItem(name=reference.name, reason=error.message.removeprefix(f"{reference.name}: "))
@@ -288,7 +258,11 @@ class _Collector:
         )
 
 
-def _read_file(file: Path, name: str) -> bytes:
+def read_reference(reference: SecretReference) -> bytes:
+    """Return the content of a secret or a key file, or raise ``ConfigurationError``."""
+    if isinstance(reference.value, Secret):
+        return f"{secrets.fetch(reference.value, reference.name)}\n".encode()
+    file, name = reference.value, reference.name
     try:
         with file.open("rb") as stream:
             content = stream.read(MAX_ITEM_BYTES + 1)
@@ -328,40 +302,11 @@ def _token_from_servers(config: Config) -> str:
     return ""
 
 
-def find_secret_references(config: Config) -> list[SecretReference]:
-    """Return all settings that refer to a secret or a bundled file, including defaults."""
-    # A derived vault uses the credentials of its parent.
-    return [
-        reference
-        for reference in _walk_config(config, ())
-        if reference.config_path[0] != "vaults" or reference.config_path[1] not in config.derived_vaults
-    ]
-
-
-def _walk_config(value: Any, path: KeyPath) -> Iterator[SecretReference]:
-    if isinstance(value, Secret):
-        yield SecretReference(path, value)
-    elif isinstance(value, BaseModel):
-        for name in type(value).model_fields:
-            child = getattr(value, name)
-            if isinstance(child, Path):
-                if any(isinstance(value, kind) and name == field for kind, field in _BUNDLED_FILE_SETTINGS):
-                    yield SecretReference((*path, name), child)
-            else:
-                yield from _walk_config(child, (*path, name))
-    elif isinstance(value, dict):
-        for key, child in value.items():
-            yield from _walk_config(child, (*path, str(key)))
-    elif isinstance(value, list):
-        for index, child in enumerate(value):
-            yield from _walk_config(child, (*path, index))
-
-
 def assign_file_names(names: Iterable[str]) -> dict[str, str]:
     """Return a unique path in the bundle for each item name."""
     paths: dict[str, str] = {}
     for name in names:
-        safe_name = ".".join(_UNSAFE_CHARACTERS.sub("-", part).strip("-") or "x" for part in name.split("."))[:150]
+        safe_name = key_file_name(name)
         taken, number = set(paths.values()), 1
         path = f"{KEYS}/{safe_name}"
         while path in taken:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from drkit.backup.escrow import bundle
 from drkit.backup.escrow.bundle import CONFIG, KEYS, MANIFEST, README, Bundle
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.backup.escrow.open_bundle import configured_commands, extract_files, read_encrypted_bundle, record_extracted
 from drkit.common import state
 from drkit.common.config.loader import load_config, user_config_directory
+from drkit.common.config.references import find_secret_references
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, WrongKey
 from drkit.common.progress import Confirm

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from drkit.backup.escrow import bundle, paper_copy
 from drkit.backup.escrow.bundle import CONFIG, Bundle, fingerprint_items
-from drkit.backup.escrow.collect_keys import collect_local_key_material, find_secret_references
+from drkit.backup.escrow.collect_keys import collect_local_key_material
 from drkit.backup.escrow.export_bundle import ExportRecord, last_export, needed_to_restore
 from drkit.cluster.kube.kubeconfig import describe_local_actions
 from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.config import loader
 from drkit.common.config.model import Config
+from drkit.common.config.references import find_secret_references
 from drkit.common.config.sections import DnsName, Secret
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty, VerificationFailed
 from drkit.common.streams import memory_file

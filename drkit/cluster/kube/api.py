@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 from urllib.parse import quote
 
+from drkit.common.config.pod_config import UPDATE_HINT, own_component
 from drkit.common.errors import KubeRefused
 
 Object = dict[str, Any]
@@ -215,6 +216,18 @@ class PodExecutor(Protocol):
 
 class KubeClient(KubeApi, PodExecutor, Protocol):
     """A Kubernetes API that can also run programs in pods."""
+
+
+def is_drkit_object(obj: Object) -> bool:
+    """Return whether an object belongs to drkit itself."""
+    return DRKIT_LABELS.items() <= (obj.get("metadata", {}).get("labels") or {}).items()
+
+
+def rbac_hint(file: str, namespace: str = "") -> str:
+    """Return how to grant the permissions of one of the ``rbac*.yaml`` files."""
+    if own_component():
+        return UPDATE_HINT
+    return f"as an administrator: kubectl apply {f'-n {namespace} ' if namespace else ''}-f {RBAC_DIRECTORY}/{file}"
 
 
 def get_if_exists(api: KubeApi, path: str) -> Object | None:

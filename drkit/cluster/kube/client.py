@@ -19,7 +19,7 @@ from urllib3 import HTTPResponse
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import FIELD_MANAGER, RBAC_DIRECTORY, Discovery, Object, Resource
+from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Object, Resource, rbac_hint
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT, ApiAccess
 from drkit.cluster.kube.pod_exec import WebSocketProcess, execute
 from drkit.cluster.kube.ssh_tunnel import SshTransport
@@ -51,7 +51,7 @@ _MAX_CAUSES: Final = 10
 _MAX_MESSAGE_LENGTH: Final = 400
 _HINTS: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
-    HTTPStatus.FORBIDDEN: f"grant that user the permissions in {RBAC_DIRECTORY}/rbac.yaml",
+    HTTPStatus.FORBIDDEN: rbac_hint("rbac.yaml"),
 }
 
 DISCOVERY_ACCEPT: Final = ", ".join(

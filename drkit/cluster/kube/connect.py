@@ -11,7 +11,7 @@ from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.kube.transport import DEFAULT_LIMITS, RequestLimits
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.node import Node
-from drkit.common.config.sections import ClusterConfig, Server
+from drkit.common.config.sections import IN_CLUSTER, ClusterConfig, Server
 from drkit.common.errors import ConfigurationError
 
 
@@ -30,7 +30,7 @@ def connect_cluster(cluster: ClusterConfig, limits: RequestLimits = DEFAULT_LIMI
         return None
     if isinstance(cluster.kubeconfig, Path):
         return client.connect(kubeconfig.load_kubeconfig(cluster.kubeconfig), limits)
-    if cluster.kubeconfig == "in-cluster":
+    if cluster.kubeconfig == IN_CLUSTER:
         return client.connect(kubeconfig.load_in_cluster_access(), limits)
     servers = [
         connect_node(server.name, server.address or server.name, cluster.ssh) for server in _require_servers(cluster)

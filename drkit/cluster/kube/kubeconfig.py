@@ -46,7 +46,7 @@ _IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise 
 
 UNAUTHORIZED_HINT = (
     "the credentials in cluster.kubeconfig are not accepted: renew them; "
-    "in a pod, apply the CronJobs again to recreate the ServiceAccount"
+    "in a pod, run helm upgrade to recreate the ServiceAccount"
 )
 _PLUGIN_SECONDS = 60.0
 _TOKEN_FILE_SECONDS = 60.0

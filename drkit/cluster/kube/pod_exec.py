@@ -23,7 +23,7 @@ from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
-from drkit.cluster.kube.api import RBAC_DIRECTORY
+from drkit.cluster.kube.api import rbac_hint
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.shared_socket import SharedSocket
 from drkit.cluster.kube.transport import ApiEndpoint, host_and_port, open_socket, retry_delay
@@ -63,7 +63,7 @@ _ATTEMPTS = 3
 _TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
 _HINTS = {
     401: UNAUTHORIZED_HINT,
-    403: f"grant access: kubectl apply -n NAMESPACE -f {RBAC_DIRECTORY}/rbac-databases.yaml",
+    403: rbac_hint("rbac-databases.yaml", "NAMESPACE"),
 }
 _CLOSE_SECONDS = 1.0
 

@@ -83,10 +83,15 @@ def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[No
     return merge_members(cluster.servers, listed)
 
 
+def ssh_address(cluster: ClusterConfig, machine: NodeView) -> str:
+    """Return the address at which this machine logs in to a node."""
+    configured = {agent.name: agent.address for agent in cluster.agents}
+    return configured.get(machine.name) or machine.address
+
+
 def connect_machine(cluster: ClusterConfig, machine: NodeView) -> Node:
     """Return a connection to one of the cluster's machines."""
-    configured = {agent.name: agent.address for agent in cluster.agents}
-    return connect_node(machine.name, configured.get(machine.name) or machine.address, cluster.ssh)
+    return connect_node(machine.name, ssh_address(cluster, machine), cluster.ssh)
 
 
 def is_local_address(address: str) -> bool:

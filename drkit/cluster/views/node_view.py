@@ -42,6 +42,7 @@ class NodeView(ObjectView):
     pod_cidrs: Items[str] = at("spec.podCIDRs", default=())
     addresses: Items[NodeAddress] = at("status.addresses", default=())
     version: str = at("status.nodeInfo.kubeletVersion", default="")
+    architecture: str = at("status.nodeInfo.architecture", default="")
 
     @property
     def is_server(self) -> bool:

@@ -68,6 +68,7 @@ class StatusCondition(View):
 
     type: str = ""
     status: str = ""
+    message: str = ""
     last_transition_time: Timestamp | None = None
 
 

@@ -20,6 +20,8 @@ from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, state, yaml_validation
 from drkit.common.config.model import UNION_TAGS, Config
+from drkit.common.config.pod_config import for_component, for_pods, own_component, read_pod_setup
+from drkit.common.config.references import KeyPath
 from drkit.common.errors import ConfigurationError
 
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
@@ -34,10 +36,6 @@ _LINE_WIDTH = 100_000
 """Large enough that editing never wraps a line."""
 
 TRUSTED_KEYS = "trusted_keys"
-
-KeyPath = tuple[str | int, ...]
-"""The keys and list indexes that lead from the document's root to a value."""
-
 
 ABSENT = object()
 """The value with which ``edit_config`` removes a key."""
@@ -90,8 +88,15 @@ def load_config(path: Path) -> Config:
     Raises:
         ConfigurationError: the file is unreadable or invalid.
     """
-    directory = path.resolve().parent
-    return parse_config(path, read_config_text(path), lambda relative: directory / relative.expanduser())
+    directory, config = path.resolve().parent, validate_config(path, read_config_text(path))
+    if component := own_component():
+        config = for_component(for_pods(config, read_pod_setup(path)), component)
+    return _resolve_paths(config, lambda relative: directory / relative.expanduser()).with_wal_vault()
+
+
+def validate_config(path: Path, text: str) -> Config:
+    """Return a configuration as it is written, or raise ``ConfigurationError``."""
+    return yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
 
 
 def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Config:
@@ -104,8 +109,7 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     Raises:
         ConfigurationError: the text is invalid.
     """
-    parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
-    return _resolve_paths(parsed, resolve).with_wal_vault()
+    return _resolve_paths(validate_config(path, text), resolve).with_wal_vault()
 
 
 def read_config_text(path: Path) -> str:

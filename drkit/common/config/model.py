@@ -15,10 +15,12 @@ from pydantic import BaseModel, Field, PrivateAttr, model_validator
 from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.common.config.failover_section import FailoverConfig
 from drkit.common.config.job_sections import MetricsConfig, ScheduleConfig
+from drkit.common.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.common.config.sections import (
     CLUSTER,
     DATABASES,
+    IN_CLUSTER,
     LIVE_TARGET,
     LOCAL_WATCHDOG,
     NEW_CLUSTER,
@@ -88,6 +90,7 @@ class Config(Model):
     """URLs that must respond after a restore and during drills."""
     drills: DrillsConfig = DrillsConfig()
     schedule: ScheduleConfig = ScheduleConfig()
+    kubernetes: KubernetesConfig | None = None
     escrow: EscrowConfig = EscrowConfig()
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
@@ -99,6 +102,16 @@ class Config(Model):
     def all_patches(self) -> list[Patch]:
         """The user's patches, followed by those for a fast failover."""
         return merge_patches((*self.patches, *(self.failover.patches if self.failover else ())))
+
+    @property
+    def is_in_pod(self) -> bool:
+        """Whether this process runs inside the cluster."""
+        return self.cluster.kubeconfig == IN_CLUSTER
+
+    @property
+    def is_remote_control(self) -> bool:
+        """Whether the Helm chart runs the jobs and keeps their history, and this process is outside the cluster."""
+        return self.kubernetes is not None and not self.is_in_pod
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:
@@ -145,7 +158,9 @@ class Config(Model):
         return [NEW_CLUSTER] if NEW_CLUSTER in spare else spare
 
     def skips_volume(self, claim: Ref) -> bool:
-        return any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
+        """Return whether a claim needs no backup. The chart's own has nothing that a restore needs."""
+        is_own = self.kubernetes is not None and claim == Ref(self.kubernetes.namespace, STATE_CLAIM)
+        return is_own or any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
 
     def stall_seconds(self, size: int) -> float:
         """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""
@@ -203,7 +218,7 @@ class Config(Model):
 
     @model_validator(mode="after")
     def _validate_watchdog(self) -> Self:
-        if self.cluster.kubeconfig == "in-cluster" and self.drills.watchdog == LOCAL_WATCHDOG:
+        if (self.is_in_pod or self.kubernetes) and self.drills.watchdog == LOCAL_WATCHDOG:
             raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
         return self
 

@@ -16,6 +16,8 @@ CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
 WAL = "wal"
 """The vault of continuous archiving."""
+IN_CLUSTER = "in-cluster"
+"""The value of ``cluster.kubeconfig`` in a pod."""
 NEW_CLUSTER = "new-cluster"
 """The target that ``drkit init`` writes and the runbooks name."""
 

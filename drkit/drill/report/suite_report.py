@@ -26,6 +26,8 @@ class SkippedScenario(Value):
     reason: str
     state: str = REFUSED
     """``skipped`` if it does not apply or is not allowed, ``refused`` by a safety check, or ``failed`` while it ran."""
+    moved: str = ""
+    """The scenario's name, if a pod on another node is to run it."""
 
 
 class SuiteResult(Value):

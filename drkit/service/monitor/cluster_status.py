@@ -44,7 +44,7 @@ class ClusterStatus(Recoverability):
     findings: tuple[Finding, ...]
     """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
     sources: tuple[AssessedSource, ...]
-    recovery_points: tuple[PointFacts, ...] = Field(exclude=True)
+    recovery_points: tuple[PointFacts, ...] = Field(default=(), exclude=True)
     vaults: tuple[VaultFacts, ...]
     verified: LastVerification | None
     verified_by_a_restore: LastVerification | None

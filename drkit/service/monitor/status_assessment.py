@@ -6,9 +6,10 @@ import hashlib
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
+from typing import Any
 
 from drkit.backup.recoverability import (
     DEEP_VERIFY_SECONDS,
@@ -36,7 +37,7 @@ from drkit.service.monitor.cluster_status import (
     LastVerification,
 )
 from drkit.service.monitor.job_events import DRILLS, REHEARSAL
-from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
+from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts
 from drkit.steps.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import RESTORED
@@ -64,13 +65,10 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         *_check_unread_archives(facts),
         *_check_storage_boxes(facts),
     ]
-    findings.sort(key=lambda finding: -finding.severity.rank)
     return ClusterStatus(
         **dict(facts.status, sources=sources),
-        verdict=VERDICT_BY_SEVERITY.get(worst_severity(findings), SAFE),
-        reasons=tuple(finding.message for finding in findings if finding.is_failure),
+        **_judge(findings),
         at=facts.now,
-        findings=tuple(findings),
         recovery_points=facts.points,
         vaults=facts.vaults,
         verified=_last_verification([point for point in facts.points if point.level]),
@@ -83,6 +81,27 @@ def assess_status(facts: StatusFacts) -> ClusterStatus:
         jobs=facts.jobs,
         escrow=facts.escrow,
     )
+
+
+def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequence[RestoreFacts]) -> ClusterStatus:
+    """Complete the status from inside the cluster with what only this machine knows.
+
+    Args:
+        restores: the verified restores of everything that this machine has run.
+    """
+    findings = {finding.subject: finding for finding in (check_escrow_facts(escrow) if escrow.exported_at else ())}
+    merged = [*(finding for finding in status.findings if finding.subject not in findings), *findings.values()]
+    newest_first = sorted((*status.full_restores, *restores), key=lambda restore: restore.started, reverse=True)
+    return status.replace(**_judge(merged), full_restores=tuple(newest_first))
+
+
+def _judge(findings: list[Finding]) -> dict[str, Any]:
+    findings = sorted(findings, key=lambda finding: -finding.severity.rank)
+    return {
+        "verdict": VERDICT_BY_SEVERITY.get(worst_severity(findings), SAFE),
+        "reasons": tuple(finding.message for finding in findings if finding.is_failure),
+        "findings": tuple(findings),
+    }
 
 
 def _assess_sources(facts: StatusFacts) -> Iterator[AssessedSource]:
@@ -313,10 +332,11 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
             text = f"the last restore to {restore.target} ({format_timestamp(restore.started)}) did not finish"
             yield _note(f"restore/{restore.target}", text, f"drkit restore --to {restore.target} --resume")
     if facts.escrow is not None:
-        yield from _check_escrow(facts.escrow)
+        yield from check_escrow_facts(facts.escrow)
 
 
-def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
+def check_escrow_facts(escrow: EscrowFacts) -> Iterator[Finding]:
+    """Yield what keeps the escrow bundle from saving the user."""
     text, hint = "", "drkit keys export"
     if escrow.exported_at is None:
         text = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
@@ -325,6 +345,11 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[Finding]:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
     elif escrow.outdated_keys or escrow.has_old_config:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys) or 'drkit.yaml'}"
+    elif escrow.has_other_values:
+        text, hint = (
+            "the cluster runs with another drkit.yaml than the escrow bundle has",
+            "drkit init  # then: helm upgrade",
+        )
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
         hint = "drkit init --ssh-key FILE" if "cluster.ssh.key" in escrow.missing else hint

@@ -181,6 +181,8 @@ class EscrowFacts:
     _: KW_ONLY
     has_old_config: bool = False
     """Whether the configuration has changed since the export."""
+    has_other_values: bool = False
+    """Whether the chart's values differ from the configuration that its Secrets and the bundle were made from."""
     was_opened: bool = True
     """Whether a private key is known to open the bundle."""
     local_key: str = ""

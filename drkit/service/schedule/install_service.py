@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.common import process, state
 from drkit.common.config.model import Config
+from drkit.common.config.references import find_secret_references
 from drkit.common.config.secrets import ENVIRONMENT_FILE
 from drkit.common.config.sections import Secret
 from drkit.common.errors import DrkitError, PreflightFailed

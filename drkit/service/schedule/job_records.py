@@ -16,6 +16,7 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
+from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.jobs import (
     CronSchedule,
     DueRun,
@@ -178,28 +179,25 @@ def lock_name(cluster: str) -> str:
 
 
 class JobStore:
-    """The records of one cluster's jobs, cached in memory in case a write fails."""
+    """The records of one cluster's jobs. One that cannot be written is kept in memory."""
 
     def __init__(self, cluster: str, log: Log) -> None:
         self._directory = state.state_dir() / "schedule" / archive_names.slug(cluster)
         self._log = log
-        self._cache: dict[str, JobRecord] = {}
+        self._unsaved: dict[str, JobRecord] = {}
 
     def get(self, job: str) -> JobRecord | None:
-        if job not in self._cache:
-            record = self._read(self._file(job))
-            if record is None:
-                return None
-            self._cache[job] = record
-        return self._cache[job]
+        return self._unsaved.get(job) or self._read(self._file(job))
 
     def put(self, job: str, record: JobRecord) -> None:
         """Save a record. Errors are only logged, so that a full disk does not stop the jobs."""
-        self._cache[job] = record
         try:
             self._file(job).write(record)
         except OSError as error:
+            self._unsaved[job] = record
             self._log.emit(LogLevel.ERROR, f"cannot save the job record: {error.strerror or error}", job=job)
+        else:
+            self._unsaved.pop(job, None)
 
     def all(self, jobs: Iterable[str]) -> dict[str, JobRecord]:
         """Return the existing records of these jobs."""
@@ -232,26 +230,27 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
         # An external scheduler may run one backup job instead of one per vault.
         configured = (full_backup, *configured)
     scheduler_running = state.lock_holder(lock_name(cluster)) is not None
-    adopted = adoption_time(cluster).read()
-    return tuple(
-        _job_facts(job, by_name[job.name], now, adopted, scheduler_running=scheduler_running)
-        for job in configured
-        if job.name in by_name
-    )
+    adopted, queue = adoption_time(cluster).read(), JobQueue(cluster)
+
+    def will_start(job: ScheduledJob) -> bool:
+        return queue.has(job.name) or (scheduler_running and not (config.is_in_pod and job.is_cronjob))
+
+    recorded = (job for job in configured if job.name in by_name)
+    return tuple(_job_facts(job, by_name[job.name], now, adopted, will_start=will_start(job)) for job in recorded)
 
 
 def read_scheduler_facts(config: Config) -> SchedulerFacts:
     """Return whether anything will take the next backup."""
     running = state.lock_holder(lock_name(config.cluster.name)) is not None
-    external = config.schedule.external
+    external = config.schedule.external or config.is_remote_control
     return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
 
 
 def _job_facts(
-    job: ScheduledJob, record: JobRecord, now: datetime, adopted: datetime | None, *, scheduler_running: bool
+    job: ScheduledJob, record: JobRecord, now: datetime, adopted: datetime | None, *, will_start: bool
 ) -> JobFacts:
-    # A running scheduler may queue a job behind another one, so a past due time only counts as late without it.
-    due = max(next_start(record), now) if scheduler_running else next_start(record)
+    # A job that waits for another one is not late.
+    due = max(next_start(record), now) if will_start else next_start(record)
     last = record.last
     is_obsolete = job.kind in {BACKUP, WAL_LAG, HARDEN, DRILLS} and last and adopted and last.started <= adopted <= now
     return JobFacts(

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any
 
-from drkit.common import process, progress, state
+from drkit.common import process, progress
 from drkit.common.clock import Clock, format_timestamp
-from drkit.common.errors import SchedulerLocked
+from drkit.common.errors import Interrupted
 from drkit.common.progress import Log, LogLevel
 from drkit.common.text_format import format_duration
 from drkit.common.values import to_document
 from drkit.service.monitor.job_events import JobChange, JobEvent, JobListener, JobOutcome, classify_change
 from drkit.service.schedule import job_process, job_records
 from drkit.service.schedule.job_process import JobProcessResult
-from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore, lock_name
+from drkit.service.schedule.job_queue import JobQueue
+from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore
 from drkit.service.schedule.job_summaries import (
     is_transient_failure,
     reported_shrinkage,
@@ -27,54 +28,7 @@ from drkit.service.schedule.job_summaries import (
 )
 from drkit.service.schedule.jobs import DueRun, ScheduledJob
 
-_LOCK_SECONDS = 5.0
-"""Longer than a replaced pod takes to terminate."""
-
-_POLL_SECONDS = 0.2
-
-
-class VaultQueue:
-    """A FIFO queue for exclusive use of vaults. A job gets all its vaults at once, to avoid deadlocks."""
-
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._entries: list[tuple[str, frozenset[str]]] = []
-
-    @contextmanager
-    def acquire(
-        self, job: str, vaults: frozenset[str], stopping: threading.Event, on_wait: Callable[[str], None]
-    ) -> Iterator[bool]:
-        """Hold the vaults for the duration of the context. Yield False if ``stopping`` is set first.
-
-        Args:
-            on_wait: called once with the name of the blocking job, if there is one.
-        """
-        entry = (job, vaults)
-        with self._changed:
-            self._entries.append(entry)
-        try:
-            yield self._wait(entry, stopping, on_wait)
-        finally:
-            with self._changed:
-                self._entries.remove(entry)
-                self._changed.notify_all()
-
-    def _wait(
-        self, entry: tuple[str, frozenset[str]], stopping: threading.Event, on_wait: Callable[[str], None]
-    ) -> bool:
-        reported = False
-        with self._changed:
-            while (blocker := self._find_blocker(entry)) is not None and not stopping.is_set():
-                if not reported:
-                    on_wait(blocker)
-                    reported = True
-                self._changed.wait(_POLL_SECONDS)
-        return not stopping.is_set()
-
-    def _find_blocker(self, entry: tuple[str, frozenset[str]]) -> str | None:
-        """Return an earlier job that uses one of the same vaults."""
-        earlier = self._entries[: self._entries.index(entry)]
-        return next((job for job, vaults in earlier if vaults & entry[1]), None)
+_CATCHING_UP = "starting one catch-up run"
 
 
 @dataclass(frozen=True)
@@ -86,17 +40,36 @@ class SchedulerContext:
         listeners: called for finished and missed runs.
         program: the command to which a job's arguments are appended.
         start_listeners: called with the job's name and kind when a run starts.
+        hand_over: returns a run's result, or None if the run continues elsewhere and ``finish`` ends it later.
     """
 
     cluster: str
     store: JobStore
-    queue: VaultQueue
+    queue: JobQueue
     clock: Clock
     log: Log
     stopping: threading.Event
     listeners: Sequence[JobListener] = ()
     program: tuple[str, ...] = process.DRKIT_ARGV
     start_listeners: Sequence[Callable[[str, str], None]] = ()
+    hand_over: Callable[[FinishedRun], FinishedRun | None] = lambda result: result
+
+    def report_start(self, job: str, kind: str) -> None:
+        for listener in self.start_listeners:
+            self._call_listener(job, partial(listener, job, kind))
+
+    def report(self, event: JobEvent) -> None:
+        """Log an event, and pass it to the listeners."""
+        level = LogLevel.ERROR if event.needs_attention else LogLevel.INFO
+        self.log.emit(level, f"{event.change.value}: {event.summary}", job=event.job, event=to_document(event))
+        for listener in self.listeners:
+            self._call_listener(event.job, partial(listener, event))
+
+    def _call_listener(self, job: str, listener: Callable[[], None]) -> None:
+        try:
+            listener()
+        except Exception as error:  # noqa: BLE001 - a listener must not break the job
+            self.log.emit(LogLevel.ERROR, f"notification failed: {type(error).__name__}: {error}", job=job)
 
 
 class JobRunner:
@@ -106,6 +79,7 @@ class JobRunner:
         self.job = job
         self._context = context
         self._busy = threading.Lock()
+        self._reported_due: datetime | None = None
 
     @property
     def busy(self) -> bool:
@@ -113,12 +87,21 @@ class JobRunner:
         return self._busy.locked()
 
     def recover(self) -> None:
-        """Load the job's record and mark a run that a dead scheduler left behind as crashed."""
-        now = self._context.clock.now()
-        stored = self._context.store.get(self.job.name)
-        if stored is not None and stored.running is not None:
-            self._finish(stored, job_records.crashed_run(stored.running, now))
-        self._current_record()
+        """Create the job's record, and report a run whose process has died."""
+        before = self._current_record().running
+        # A run has its ticket until its result is saved.
+        if before and not self._context.queue.has(self.job.name) and self._current_record().running == before:
+            self._finish_dead_run()
+
+    def _finish_dead_run(self) -> None:
+        if running := self._current_record().running:
+            self.finish(job_records.crashed_run(running, self._context.clock.now()))
+
+    def supervise(self) -> None:
+        """Report a run that has died or has not started, for a job that another scheduler starts."""
+        self.recover()
+        if not self._context.queue.has(self.job.name):
+            self._report_missed("its pod has not started")
 
     def is_due(self) -> bool:
         """Return whether the job is due, and neither running nor queued."""
@@ -132,32 +115,42 @@ class JobRunner:
     def fire(self) -> None:
         """Run the job if it is due, and again if it became due in the meantime."""
         with self._busy:
-            first = True
-            while not self._context.stopping.is_set() and self._run_if_due(report_missed=first):
-                first = False
+            self._report_missed(_CATCHING_UP)
+            while self._pending_run() and not self._context.stopping.is_set():
+                with self._take_turn() as acquired:
+                    # This run also covers due times that passed in the queue.
+                    if acquired and (due_run := self._pending_run()):
+                        self._run(due_run)
 
     def run_now(self, retry_seconds: float = 0.0) -> FinishedRun:
-        """Run the job immediately, on behalf of an external scheduler.
+        """Run the job as soon as its resources are free, on behalf of an external scheduler.
 
         Args:
             retry_seconds: how long to keep retrying after transient errors.
+
+        Raises:
+            Interrupted: the runner was stopped before the first attempt.
         """
-        deadline = self._context.clock.monotonic() + retry_seconds
-        with ExitStack() as stack:
-            if self._try_lock(stack):
-                self.recover()
-            with self._busy:
-                current, now = self._current_record(), self._context.clock.now()
-                due_run = job_records.pending_run(current, now)
-                if due_run is not None and job_records.was_missed(current, due_run, now):
-                    self._emit(missed_event(self._context.cluster, self.job, current, due_run, now))
-                result = self._run(current, due_run or DueRun(now, 1))
-                while self._wait_for_retry(deadline):
-                    current = self._current_record()
-                    result = self._run(
-                        current, job_records.pending_run(current, self._context.clock.now()) or DueRun(result.due, 0)
-                    )
-                return result
+        clock, result = self._context.clock, None
+        deadline = clock.monotonic() + retry_seconds
+        if not self._context.queue.has(self.job.name):
+            self.recover()
+            self._report_missed(_CATCHING_UP)
+        while result is None or self._wait_for_retry(deadline):
+            with self._take_turn() as acquired:
+                if not acquired:
+                    break
+                result = self._run(self._pending_run() or (DueRun(result.due, 0) if result else DueRun(clock.now(), 1)))
+        if result is None:
+            raise Interrupted(f"interrupted before the job {self.job.name} started")
+        return result
+
+    @contextmanager
+    def _take_turn(self) -> Iterator[bool]:
+        with self._context.queue.acquire(self.job, self._context.stopping, self._log_waiting) as acquired:
+            if acquired:
+                self._finish_dead_run()
+            yield acquired
 
     def _wait_for_retry(self, deadline: float) -> bool:
         """Wait for the next retry. Return False if none is due before the deadline, or on shutdown."""
@@ -169,22 +162,6 @@ class JobRunner:
             return False
         self._log(LogLevel.INFO, f"retrying in {format_duration(seconds)}")
         return not context.stopping.wait(seconds)
-
-    def _try_lock(self, stack: ExitStack) -> bool:
-        """Lock the job unless a scheduler or another ``schedule once`` may be running it.
-
-        Only with the lock is a run that is marked as running known to be dead. Without it, the job still runs and waits
-        for the vault locks.
-        """
-        if state.lock_holder(lock_name(self._context.cluster)) is not None:
-            return False
-        name = f"{lock_name(self._context.cluster)}.{self.job.name.replace('/', '.')}"
-        operation = f"drkit schedule once {self.job.name}"
-        try:
-            stack.enter_context(state.exclusive_lock(name, operation, _LOCK_SECONDS, SchedulerLocked, lambda _: None))
-        except SchedulerLocked:
-            return False
-        return True
 
     def stop(self) -> None:
         """Interrupt the current run and start no more."""
@@ -199,35 +176,25 @@ class JobRunner:
             context.store.put(name, current)
         return current
 
-    def _run_if_due(self, *, report_missed: bool) -> bool:
-        """Run the job once if it is due, and return whether it ran."""
-        context = self._context
-        current, now = self._current_record(), context.clock.now()
-        due_run = job_records.pending_run(current, now)
-        if due_run is None:
-            return False
-        if report_missed and job_records.was_missed(current, due_run, now):
-            self._emit(missed_event(context.cluster, self.job, current, due_run, now))
-        with context.queue.acquire(self.job.name, self.job.uses, context.stopping, self._log_waiting) as acquired:
-            # This run also covers due times that passed in the queue.
-            current = self._current_record()
-            due_run = job_records.pending_run(current, context.clock.now())
-            if not acquired or due_run is None:
-                return False
-            self._run(current, due_run)
-        return True
+    def _pending_run(self) -> DueRun | None:
+        return job_records.pending_run(self._current_record(), self._context.clock.now())
+
+    def _report_missed(self, consequence: str) -> None:
+        current, due_run, now = self._current_record(), self._pending_run(), self._context.clock.now()
+        if due_run and due_run.at != self._reported_due and job_records.was_missed(current, due_run, now):
+            self._reported_due = due_run.at
+            event = missed_event(self._context.cluster, self.job, current, due_run, now)
+            self._context.report(event.replace(summary=f"{event.summary}; {consequence}"))
 
     def _log_waiting(self, blocker: str) -> None:
         self._log(LogLevel.INFO, f"waiting for {blocker}, which uses the same vault or cluster")
 
-    def _run(self, current: JobRecord, due_run: DueRun) -> FinishedRun:
+    def _run(self, due_run: DueRun) -> FinishedRun:
         context = self._context
         started, begin = context.clock.now(), context.clock.monotonic()
-        running = job_records.mark_started(current, due_run, started)
-        context.store.put(self.job.name, running)
+        context.store.put(self.job.name, job_records.mark_started(self._current_record(), due_run, started))
         self._log(LogLevel.INFO, "starting" if due_run.count else "starting again after a failure")
-        for listener in context.start_listeners:
-            self._call_listener(partial(listener, self.job.name, self.job.kind))
+        context.report_start(self.job.name, self.job.kind)
         details = self._execute()
         result = FinishedRun(
             due=due_run.at,
@@ -236,8 +203,9 @@ class JobRunner:
             seconds=round(context.clock.monotonic() - begin, 3),
             **details,
         )
-        self._finish(running, result)
-        return result
+        if final := context.hand_over(result):
+            self.finish(final)
+        return final or result
 
     def _execute(self) -> dict[str, Any]:
         """Run the process and return the fields of ``FinishedRun`` other than its times."""
@@ -262,10 +230,12 @@ class JobRunner:
             return f"terminated after its limit of {format_duration(self.job.limit)}"
         return summarize_run(self.job.kind, result.status, result.stdout, result.last_message)
 
-    def _finish(self, running: JobRecord, result: FinishedRun) -> None:
+    def finish(self, result: FinishedRun) -> None:
+        """Save and report the result of the running job."""
+        running = self._context.store.get(self.job.name) or self._current_record()
         after = job_records.mark_finished(running, self.job, result)
         self._context.store.put(self.job.name, after)
-        self._emit(finished_event(self._context.cluster, self.job, running, result, after))
+        self._context.report(finished_event(self._context.cluster, self.job, running, result, after))
 
     def _relay(self, line: str) -> None:
         level, message, fields = progress.parse_log_line(line)
@@ -273,22 +243,6 @@ class JobRunner:
 
     def _log(self, level: LogLevel, message: str) -> None:
         self._context.log.emit(level, message, job=self.job.name)
-
-    def _emit(self, event: JobEvent) -> None:
-        self._context.log.emit(
-            LogLevel.ERROR if event.needs_attention else LogLevel.INFO,
-            f"{event.change.value}: {event.summary}",
-            job=event.job,
-            event=to_document(event),
-        )
-        for listener in self._context.listeners:
-            self._call_listener(partial(listener, event))
-
-    def _call_listener(self, listener: Callable[[], None]) -> None:
-        try:
-            listener()
-        except Exception as error:  # noqa: BLE001 - a listener must not break the job
-            self._log(LogLevel.ERROR, f"notification failed: {type(error).__name__}: {error}")
 
 
 def finished_event(
@@ -329,7 +283,7 @@ def missed_event(cluster: str, job: ScheduledJob, record: JobRecord, due_run: Du
         started=None,
         ended=now,
         exit_code=None,
-        summary=f"{subject} missed, the latest due at {format_timestamp(due_run.at)}; starting one catch-up run",
+        summary=f"{subject} missed, the latest due at {format_timestamp(due_run.at)}",
         failures=record.failures,
         missed=due_run.count,
         last_success=record.last_success,

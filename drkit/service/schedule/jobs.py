@@ -22,7 +22,7 @@ from drkit.common.config.job_sections import JobConfig, ScheduleConfig
 from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
-from drkit.common.errors import ConfigurationError
+from drkit.common.errors import ConfigurationError, UsageError
 from drkit.providers.plugins import installed_plugins
 from drkit.service.monitor.job_events import (
     BACKUP,
@@ -40,6 +40,8 @@ from drkit.service.monitor.job_events import (
 
 CLUSTER_RESOURCE = "the cluster itself"
 """Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
+
+CRONJOB_KINDS = (BACKUP, VERIFY, VERIFY_DEEP, PRUNE, DRILLS, REHEARSAL)
 
 UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
 
@@ -81,6 +83,11 @@ class ScheduledJob:
         """Whether a transient error is retried before the next due time."""
         return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
 
+    @property
+    def is_cronjob(self) -> bool:
+        """Whether the Helm chart has a CronJob for it. The chart's Deployment runs the other jobs."""
+        return self.kind in CRONJOB_KINDS
+
 
 def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
@@ -98,6 +105,13 @@ def require_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
     raise ConfigurationError(
         f"{file}: nothing is scheduled", 'add a schedule to a vault, such as schedule: "0 3 * * *"'
     )
+
+
+def require_job(config: Config, file: Path, name: str) -> ScheduledJob:
+    """Return a job by name; raise ``UsageError`` if it is not scheduled."""
+    if job := find_job(config, file.resolve(), name):
+        return job
+    raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
 
 
 def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:

@@ -36,10 +36,12 @@ class MetricsPublisher:
         self._failing = False
 
     def __call__(self, event: JobEvent) -> None:
-        if event.outcome not in _PUBLISHED_OUTCOMES:
-            return
+        if event.outcome in _PUBLISHED_OUTCOMES:
+            self.publish()
+
+    def publish(self) -> None:
         with self._lock:
-            error = self._publish()
+            error = self._run_command()
             if error is None:
                 return
             if error and not self._failing:
@@ -48,7 +50,7 @@ class MetricsPublisher:
                 self._log.emit(LogLevel.INFO, "metrics are published again")
             self._failing = bool(error)
 
-    def _publish(self) -> str | None:
+    def _run_command(self) -> str | None:
         """Return the error, an empty string on success, or None if interrupted."""
         try:
             result = run_job_process(self._command, _PUBLISH_TIMEOUT, self._stopping, lambda _: None)

@@ -12,16 +12,18 @@ from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import find_config, read_config_text
 from drkit.common.config.model import Config
-from drkit.common.errors import DrkitError, UsageError
+from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
 from drkit.service.monitor.job_events import JobListener
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver
 from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import FinishedRun, JobStore
-from drkit.service.schedule.job_runner import JobRunner, SchedulerContext, VaultQueue
-from drkit.service.schedule.jobs import UNSCHEDULED_WARNING, ScheduledJob, find_job, require_jobs
+from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
+from drkit.service.schedule.jobs import UNSCHEDULED_WARNING, ScheduledJob, require_job, require_jobs
 from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments
+from drkit.sources.kinds import release_unused
 from drkit.vault.site import read_own_config
 
 _RELOAD_SECONDS = 15.0
@@ -46,6 +48,11 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
         SchedulerLocked: another process runs this cluster's jobs.
     """
     current = _load_schedule(config_file, log)
+    if current.config.kubernetes:
+        raise ConfigurationError(
+            f"{current.file}: the Helm chart runs these jobs",
+            "to run them on this machine: helm uninstall, then remove the section kubernetes",
+        )
     try:
         while True:
             for name in current.config.unscheduled_vaults:
@@ -54,6 +61,7 @@ def run_scheduler(config_file: Path | None, log: Log) -> None:
             with current.daemon.running(), archiving:
                 names = [job.name for job in current.jobs]
                 log.emit(LogLevel.INFO, f"scheduled {len(names)} jobs: {', '.join(names)}")
+                release_unused(current.config, JsonReporter(log))
                 current = _wait_for_change(config_file, current, log)
             log.emit(LogLevel.INFO, "the configuration has changed: reloading")
     except KeyboardInterrupt:
@@ -68,10 +76,12 @@ def run_job_once(config_file: Path | None, name: str, log: Log, *, retry_seconds
         UsageError: no such job is scheduled.
     """
     config, file = read_own_config(config_file)
-    job = find_job(config, file.resolve(), name)
-    if job is None:
-        raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
-    runner = JobRunner(job, _create_context(config, file.resolve(), log))
+    runner = JobRunner(require_job(config, file, name), create_context(config, file.resolve(), log))
+    return run_until_signal(runner, retry_seconds)
+
+
+def run_until_signal(runner: JobRunner, retry_seconds: float) -> FinishedRun:
+    """Run a job now. A signal interrupts the job, whose result is then still saved."""
     with ThreadPoolExecutor(1) as pool:  # a signal interrupts only the main thread
         future = pool.submit(runner.run_now, retry_seconds)
         try:
@@ -87,7 +97,7 @@ def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
     text = read_config_text(file)
     config, _ = read_own_config(file)
     jobs = require_jobs(config, file)
-    return _Schedule(file, text, config, jobs, Daemon(jobs, _create_context(config, file, log)))
+    return _Schedule(file, text, config, jobs, Daemon(jobs, create_context(config, file, log)))
 
 
 def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> _Schedule:
@@ -107,7 +117,8 @@ def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> 
                 log.emit(LogLevel.ERROR, message)
 
 
-def _create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
+def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
+    """Return a context whose jobs send notifications and publish metrics."""
     cluster, clock, stopping = config.cluster.name, SystemClock(), threading.Event()
     notifier = Notifier(config, clock, JsonReporter(log))
     listeners: list[JobListener] = [notifier]
@@ -115,5 +126,5 @@ def _create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
         listeners.append(MetricsPublisher((*process.DRKIT_ARGV, *arguments), stopping, log))
     store = JobStore(cluster, log)
     return SchedulerContext(
-        cluster, store, VaultQueue(), clock, log, stopping, listeners, start_listeners=(notifier.started,)
+        cluster, store, JobQueue(cluster), clock, log, stopping, listeners, start_listeners=(notifier.started,)
     )

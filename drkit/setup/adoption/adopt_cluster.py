@@ -32,11 +32,11 @@ from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report_output import format_result, save_report
 from drkit.restore.restore_report import RestoreReport, build_report
 from drkit.service.monitor.notifier import Notifier
-from drkit.service.schedule.install_service import install_schedule
 from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
 from drkit.setup.setup_lock import lock_setup
+from drkit.setup.start_jobs import start_jobs
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
@@ -124,7 +124,7 @@ class _Adoption:
         # After the backup, from which the bundle takes the new token of k3s.
         yield from _catching("escrow", "there is no current escrow bundle", self._export_bundle)
         config = load_config(self._file)
-        yield install_schedule(config, self._file)
+        yield from _catching("schedule", "no backup is scheduled", lambda: start_jobs(self._file, self._reporter))
         yield from _catching("notification", "a failure would not reach you", self._test_notification)
         if history := self._history:
             yield from _catching(

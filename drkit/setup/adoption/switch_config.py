@@ -23,8 +23,8 @@ from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
 from drkit.common import state
 from drkit.common.config import loader
-from drkit.common.config.loader import KeyPath
 from drkit.common.config.model import Config
+from drkit.common.config.references import KeyPath
 from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import DrkitError
 from drkit.common.state_files import StateFile

@@ -8,7 +8,7 @@ from typing import Self
 
 from drkit.backup.escrow.export_bundle import compare_escrow
 from drkit.common import host_keys, process
-from drkit.common.check_runner import CheckRunner, CheckSpec, skipped, warning
+from drkit.common.check_runner import CheckRunner, CheckSpec, passed, skipped, warning
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, HostKeyError, NoRepository, PreflightFailed, UsageError
@@ -17,6 +17,8 @@ from drkit.common.progress import make_reporter
 from drkit.common.values import Value
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
+from drkit.service.monitor.status_assessment import check_escrow_facts
+from drkit.service.read_status import read_escrow_facts
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.sources.kinds import KINDS
@@ -76,7 +78,7 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]
     if (config.targets or config.cluster.is_configured) and not any(check.wait().is_failure for check in running_basic):
         results += _check_restores(file)
-    escrow = _check_escrow(config, read_config_text(file)).replace(subject="escrow")
+    escrow = _check_escrow(config, file).replace(subject="escrow")
     return CheckReport.of(_without_repeated_causes([*results, escrow]))
 
 
@@ -111,10 +113,13 @@ def _check_restores(file: Path) -> list[Finding]:
         return [warning(f"cannot be checked: {error.message}", error.hint).replace(subject="restore")]
 
 
-def _check_escrow(config: Config, text: str) -> Finding:
+def _check_escrow(config: Config, file: Path) -> Finding:
     """Check the key escrow. Errors become warnings, because another check reports the same cause."""
+    if config.is_in_pod:
+        problem = next(check_escrow_facts(read_escrow_facts(config, file)), None)
+        return warning(problem.message, problem.hint) if problem else passed("exported, and nothing has changed since")
     try:
-        status = compare_escrow(config, text)
+        status = compare_escrow(config, read_config_text(file))
     except DrkitError as error:
         return warning(f"cannot be checked: {error.message}", error.hint)
     return warning(status.message, status.hint) if status.is_failure else status

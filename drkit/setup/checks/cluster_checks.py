@@ -17,7 +17,7 @@ from drkit.cluster.kube.access_review import (
     load_permissions,
     missing_permissions,
 )
-from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served
+from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served, rbac_hint
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import datastore_type, inventory
@@ -161,11 +161,7 @@ def _check_permissions(api: KubeApi, file: str) -> Finding:
     required = load_permissions(file)
     missing = missing_permissions(api, required)
     if missing:
-        raise KubeRefused(
-            403,
-            _describe_missing(missing),
-            f"grant the permissions as an administrator: kubectl apply -f {RBAC_DIRECTORY}/{file}",
-        )
+        raise KubeRefused(403, _describe_missing(missing), rbac_hint(file))
     return passed(f"all {len(required)} of {file}")
 
 
@@ -180,10 +176,7 @@ def _check_database_permissions(config: Config, api: KubeApi) -> Finding:
     permissions = load_permissions(DATABASES_RBAC_FILE)
     required = [replace(permission, namespace=name) for permission in permissions for name in namespaces]
     if missing := missing_permissions(api, required):
-        commands = {
-            f"kubectl apply -n {permission.namespace} -f {RBAC_DIRECTORY}/{DATABASES_RBAC_FILE}"
-            for permission in missing
-        }
+        commands = {rbac_hint(DATABASES_RBAC_FILE, permission.namespace) for permission in missing}
         raise KubeRefused(403, _describe_missing(missing), "; ".join(sorted(commands)))
     return passed(f"all of {DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
 

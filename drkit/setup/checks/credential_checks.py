@@ -18,12 +18,12 @@ from urllib.parse import urlsplit
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.backup.escrow.key_rotation import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.common import process
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
+from drkit.common.config.references import find_secret_references
 from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding

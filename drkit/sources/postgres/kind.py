@@ -78,6 +78,11 @@ class Databases(SourceKind[DumpDetails]):
 
         return ContinuousWal(WalArchive(site.config, site.vaults, reporter))
 
+    def release(self, config: Config, reporter: Reporter, *, everything: bool) -> None:
+        from drkit.sources.postgres.wal.drop_slots import drop_slots
+
+        drop_slots(config, reporter, everything=everything)
+
     def read_only(self, sources: Sequence[Source]) -> AbstractContextManager[None]:
         from drkit.sources.postgres import final_backup
 

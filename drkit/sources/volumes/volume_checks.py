@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
-from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_items
+from drkit.cluster.kube.api import KubeApi, list_items, rbac_hint
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
 from drkit.sources.volumes.volume_claims import CLAIMS, ClaimAccess, select_claims
@@ -32,6 +32,6 @@ def _describe_claim(access: ClaimAccess) -> str:
     if missing_permissions(access.api, required):
         raise SourceFailed(
             f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
-            f"allow it: kubectl apply -n {namespace} -f {RBAC_DIRECTORY}/{VOLUMES_RBAC_FILE}",
+            rbac_hint(VOLUMES_RBAC_FILE, namespace),
         )
     return f"{access} through a temporary pod"

@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, KubeApi, Object, list_if_served
+from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, list_if_served, rbac_hint
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.cluster.views.postgres_views import CLUSTER_LABEL
@@ -387,8 +387,7 @@ class ClaimAccess:
             if error.status != HTTPStatus.CONFLICT:  # a conflict comes from a retry of this request
                 raise SourceFailed(
                     f"no pod mounts {self}, and drkit cannot start one: {error.message}",
-                    f"allow it: kubectl apply -n {self.claim.namespace} -f {RBAC_DIRECTORY}/rbac-volumes.yaml;"
-                    " for CronJobs, run drkit cronjobs render and apply the result",
+                    rbac_hint("rbac-volumes.yaml", self.claim.namespace),
                 ) from error
 
     def _wait_for_mount(self, name: str, claim: Object, *, writable: bool) -> VolumeDirectory:

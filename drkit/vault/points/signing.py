@@ -1,7 +1,7 @@
 """Ed25519 signatures: signing of descriptors and records, and verification against trusted public keys.
 
-The signing key can certify a delegated key, which is valid only for recovery points of databases. The public form of a
-delegated key is ``ISSUER KEY KINDS CERTIFICATE``, so verifiers need no new trusted key.
+The signing key can certify a delegated key, which is valid only for the recovery points and the WAL of databases.
+Its public form is ``ISSUER KEY KINDS CERTIFICATE``, so verifiers need no new trusted key.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _DELEGATION = "Delegation: "
 _CERTIFICATE_PREFIX = b"drkit key for databases only: "
 
 
-RecordKind = Literal["verified", "accepted", "rollback", "wal"]
+RecordKind = Literal["verified", "accepted", "rollback", "wal", "image"]
 
 
 class Signer:
@@ -186,7 +186,7 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
 
     Raises:
         VerificationFailed: the comment is malformed, is of another kind or has a bad signature.
-        WrongKey: the signing key is not trusted, or is a delegated one.
+        WrongKey: the signing key is not trusted, or is a delegated one and the record is not about WAL.
     """
     try:
         marker, packed, signature = comment.split(".")
@@ -195,7 +195,7 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
         key, signed_kind, record = document["key"], document["kind"], dict(document["record"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("the signed record is malformed") from error
-    verifier.check(body, key, signature)
+    verifier.check(body, key, signature, database_kinds=set() if kind == "wal" else None)
     if (marker, signed_kind) != (f"drkit1-{kind}", kind):
         raise VerificationFailed(f"the signed record is not of the kind {kind}")
     return record

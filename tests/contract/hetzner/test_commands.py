@@ -9,6 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from drkit.service.cronjobs.cronjob_config import pod_config
+from drkit.service.cronjobs.cronjob_objects import egress_rules
+from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 from typer.testing import CliRunner
 
@@ -18,9 +21,6 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit.providers.hetzner import storage_box
-from drkit.service.cronjobs.cronjob_config import pod_config
-from drkit.service.cronjobs.cronjob_objects import egress_rules
-from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from drkit.setup.checks import hetzner_checks
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import signing

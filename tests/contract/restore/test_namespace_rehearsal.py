@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from drkit.service.cronjobs.cronjob_objects import labels as own_labels
 
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.client import connect
 from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
-from drkit.service.cronjobs.cronjob_objects import labels as own_labels
 from drkit.sources.objects.restore.object_steps import ApplySelectedObjects
 from drkit.target.rehearsal_namespaces import (
     EXPIRES_LABEL,

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 import yaml
+from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
+from drkit.service.cronjobs.kustomize import render_tree
 
 from drkit.common.config.model import Config
 from drkit.common.config.sections import source_names
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import MemoryStream
-from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
-from drkit.service.cronjobs.kustomize import render_tree
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import catalog, signing
 from tests.support.clocks import ManualClock

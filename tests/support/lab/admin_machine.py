@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import ssl
 import subprocess
 import uuid
@@ -24,7 +25,7 @@ from tests.support.runbooks import document
 from tests.support.terminal import Answers, converse
 
 _USER = "owner"
-_PACKAGED = ("drkit", "chaos", "runbooks", "pyproject.toml", "README.md", "LICENSE")
+_PACKAGED = ("drkit", "chaos", "cronjobs", "runbooks", "pyproject.toml", "README.md", "LICENSE")
 _DOCKERFILE = """\
 ARG BASE
 FROM ${{BASE}}
@@ -89,6 +90,11 @@ class AdminMachine:
     def _run(self, script: str, stdin: bytes) -> bytes:
         argv = ["docker", "exec", "-i", "--user", _USER, str(self.container.name), "sh", "-c", script]
         return subprocess.check_output(argv, input=stdin)
+
+    def command(self, program: str) -> str:
+        """Return a command line for the test's machine that runs a program of this one, with the same stdin."""
+        login = ["docker", "exec", "-i", "--user", _USER, str(self.container.name)]
+        return shlex.join([*login, "bash", "--login", "-c", f'{program} "$@"', program])
 
     def lose(self) -> None:
         self.container.remove(force=True, v=True)

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 
 from drkit.common.config.loader import load_config
-from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points.signing import load_or_create_signer
 from tests.support import ROOT

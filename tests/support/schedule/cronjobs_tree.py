@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import yaml
+from drkit.common.config.job_repositories import job_repositories
+from drkit.service.cronjobs.kustomize import KustomizeTree
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
-from drkit.common.config.job_repositories import job_repositories
 from drkit.common.config.model import Config
-from drkit.service.cronjobs.kustomize import KustomizeTree
 from tests.support import ROOT
 
 COMMITTED = ROOT / "cronjobs"

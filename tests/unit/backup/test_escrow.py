@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 
 from drkit.backup.escrow import bundle, export_bundle, open_bundle, paper_copy
 from drkit.backup.escrow.bundle import BundleManifest, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
-from drkit.backup.escrow.collect_keys import assign_file_names, find_secret_references, rewrite_config_paths
+from drkit.backup.escrow.collect_keys import assign_file_names, rewrite_config_paths
 from drkit.backup.escrow.export_bundle import ExportRecord
 from drkit.backup.escrow.recovery_instructions import render_readme
 from drkit.common.config import loader
 from drkit.common.config.loader import edit_config, with_trusted_key
 from drkit.common.config.model import Config
+from drkit.common.config.references import find_secret_references
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.values import to_document
 from tests.support.builders import NOON

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from drkit.service.cronjobs.kustomize import render_tree
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.errors import ConfigurationError
-from drkit.service.cronjobs.kustomize import render_tree
 from tests.support import ROOT
 from tests.support.schedule.cronjobs_tree import config, config_document
 

@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from drkit.service.cronjobs.cronjob_objects import labels as job_labels
 from ruamel.yaml import YAML
 
-from drkit.service.cronjobs.cronjob_objects import labels as job_labels
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.object_steps import NamespaceLabelTransform, SuspendTransform
 from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch

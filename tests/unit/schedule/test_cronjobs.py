@@ -5,11 +5,11 @@ from __future__ import annotations
 import kubernetes_validate  # type: ignore[import-untyped]  # it has annotations, and no py.typed
 import pytest
 import yaml
-
-from drkit.common.config.loader import load_config
 from drkit.service.cronjobs.cronjob_objects import USER
 from drkit.service.cronjobs.cronjob_plan import COMPONENTS, first_skipped_time
 from drkit.service.cronjobs.kustomize import render_tree
+
+from drkit.common.config.loader import load_config
 from drkit.service.schedule.jobs import CronSchedule
 from tests.support.builders import NOON
 from tests.support.schedule.cronjobs_tree import (

@@ -6,11 +6,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from drkit.service.cronjobs.cronjob_plan import COMPONENTS
+from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
-from drkit.service.cronjobs.cronjob_plan import COMPONENTS
-from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 from tests.support.kube.api_permissions import covers
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 from tests.unit.cluster.test_rbac import PROXIES

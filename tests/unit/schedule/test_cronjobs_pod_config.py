@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import yaml
+from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
+from drkit.service.cronjobs.kustomize import render_tree
 
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
-from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
-from drkit.service.cronjobs.kustomize import render_tree
 from drkit.service.schedule.jobs import configured_jobs, find_job
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, config_document, of_kind
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from drkit.service.cronjobs.kustomize import render_tree
 from typer.testing import CliRunner
 
-from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
-from drkit.service.cronjobs.kustomize import render_tree
+from drkit.common.config.references import find_secret_references
 from drkit.service.schedule.jobs import configured_jobs
 from tests.support.schedule.cronjobs_tree import config, config_document
 

@@ -143,7 +143,7 @@ class BackedUpObjects:
         """
         with self._lock:
             if self._rehearsal_filter is None:
-                jobs = (item for item in self._read_all() if item[1].get("kind") in {"CronJob", "Job"})
+                jobs = (item for item in self._read_all() if item[1].get("kind") in {"CronJob", "Job", "Deployment"})
                 self._rehearsal_filter = RehearsalFilter(
                     find_backup_secrets(obj for _, obj in rename_in_objects(jobs, self.namespaces)),
                     in_live_cluster=bool(self.namespaces),

@@ -28,7 +28,7 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import fields, restorable
-from drkit.cluster.kube.api import DRKIT_LABELS, Object
+from drkit.cluster.kube.api import Object, is_drkit_object
 from drkit.cluster.kube.restorable import unbind_claim
 from drkit.common import safe_yaml
 from drkit.sources.objects.apply_order import TypedObject
@@ -173,10 +173,10 @@ def _is_snapshot(obj: Object) -> bool:
 
 
 def find_backup_secrets(objects: Iterable[Object]) -> frozenset[NamespacedName]:
-    """Return the Secrets that drkit's own jobs mount or read."""
+    """Return the Secrets that drkit's own pods mount or read."""
     secrets = set()
     for obj in objects:
-        if obj.get("kind") in {"CronJob", "Job"} and DRKIT_LABELS.items() <= fields.labels(obj).items():
+        if is_drkit_object(obj):
             secrets |= {(fields.namespace(obj), name) for name in _secrets_in(_spec(obj))}
     return frozenset(secrets)
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object
+from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, Object, is_drkit_object
 
 _NO_NODE_LABEL: Final = "drkit.dev/suspended"
 """A label that no node has, so a DaemonSet that selects it runs nowhere."""
@@ -238,6 +238,8 @@ def matches_name(reference: Any, prefixes: tuple[str, ...]) -> bool:
 
 def is_deferred_controller(obj: Object) -> bool:
     """Return whether a workload must stay suspended until the restore ends, and never run in a rehearsal."""
+    if obj.get("kind") in {"Deployment", "ReplicaSet"} and is_drkit_object(obj):
+        return True
     return any(matches_name(container.get("image"), DEFERRED_CONTROLLERS) for container in list_containers(obj))
 
 

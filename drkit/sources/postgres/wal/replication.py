@@ -308,15 +308,21 @@ class WalPrimary:
         try:
             self._require_slot_allowed(session)
         except PreflightFailed as error:
-            client = "select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name = %s"
-            for _ in range(_DROP_ATTEMPTS):
-                session.execute(f"{_DROP_SLOT} and not active", [self.slot])
-                if not session.execute(client, [self.slot]).rowcount:
-                    message = f"{error.message}; drkit has dropped its slot, and archives nothing until this is fixed"
-                    raise SlotDropped(message, error.hint) from error
-                process.pause(0.2)
+            if self.drop_slot(session):
+                message = f"{error.message}; drkit has dropped its slot, and archives nothing until this is fixed"
+                raise SlotDropped(message, error.hint) from error
             raise
         self._read_clock(session)
+
+    def drop_slot(self, session: Connection) -> bool:
+        """Disconnect the slot's client, drop the slot, and return whether it is gone."""
+        client = "select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name = %s"
+        for _ in range(_DROP_ATTEMPTS):
+            session.execute(f"{_DROP_SLOT} and not active", [self.slot])
+            if not session.execute(client, [self.slot]).rowcount:
+                return True
+            process.pause(0.2)
+        return False
 
     def create_slot(self, session: Connection) -> int:
         """Create the slot if that is safe, or replace an invalid one. Return the position that it had, or 0."""

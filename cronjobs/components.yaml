@@ -1,0 +1,45 @@
+# What each pod gets. The templates make its volumes, role bindings and NetworkPolicy from this table.
+#   secrets  the Secrets that it mounts, besides `setup`
+#   roles    from templates/roles.yaml; a pod without any has no token
+#   egress   what it may connect to, besides DNS and the vaults' port; see templates/networkpolicies.yaml
+service:
+  secrets: [databases, cluster, signing, nodes, provider, service]
+  roles: [reader, databases, patches, lease]
+  egress: [api, nodes, web, mail, configured]
+backup-databases:
+  secrets: [databases]
+  roles: [database-finder, restore-record, databases]
+  egress: [api, configured]
+backup-cluster:
+  secrets: [databases, cluster, signing, nodes]
+  roles: [reader, databases, sources]
+  egress: [api, nodes, web, configured]
+verify:
+  secrets: [databases, cluster, signing]
+verify-deep:
+  secrets: [databases, cluster, signing]
+prune:
+  secrets: [databases, cluster, prune]
+  egress: [web]
+drills:
+  secrets: [databases, cluster, signing, nodes, provider]
+  roles: [reader, databases, faults, patches, lease, job-starter]
+  egress: [api, nodes, web, configured]
+# The only pod that may run on a worker. It starts only for a drill that breaks the node of the others.
+drills-away:
+  secrets: [databases, cluster, signing, nodes, provider]
+  roles: [reader, databases, faults, patches, lease, reporter]
+  egress: [api, nodes, web, configured]
+rehearsal:
+  secrets: [databases, cluster, signing, nodes, provider]
+  roles: [reader]
+  egress: [api, nodes, web, configured]
+# `helm test`. It tests the roles of the other pods by having them.
+check:
+  secrets: [databases, cluster, signing, nodes, provider, prune, service]
+  roles: [reader, databases, sources]
+  egress: [api, nodes, web, configured]
+uninstall:
+  secrets: [databases, cluster, signing, nodes, provider]
+  roles: [reader, databases, faults, lease, remover]
+  egress: [api, nodes, web, configured]

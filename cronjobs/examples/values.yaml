@@ -1,0 +1,42 @@
+# What `drkit init --kubernetes` writes for a cluster of three servers, with WAL archiving, a patch and drills added.
+# The pods read each secret from the chart's Secrets, not from these files.
+cluster:
+  name: docfast
+  kubeconfig: ~/.kube/config
+  ssh: {user: root, key: ~/.ssh/id_ed25519}
+  servers: [{name: k3s-mgr, address: 192.0.2.1}]
+  token: {file: docfast.read-token}
+vaults:
+  cluster:
+    url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster
+    passphrase: {file: cluster.passphrase}
+    ssh: {key: cluster.ssh-key, known_hosts: known_hosts}
+    schedule: "0 3 * * *"
+  databases:
+    url: ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/databases
+    passphrase: {file: databases.passphrase}
+    ssh: {key: databases.ssh-key, known_hosts: known_hosts}
+    schedule: "0 */6 * * *"
+databases:
+  - {cnpg: postgres/main-db, continuous: true}
+patches:
+  - {apiVersion: apps/v1, kind: Deployment, metadata: {name: coredns, namespace: kube-system}, spec: {replicas: 3}}
+health:
+  - {url: "https://docfast.example.org/health"}
+drills:
+  allow: [worker-down, worker-with-primary-down, control-plane-down]
+  provider: hetzner
+  token: {file: hcloud.token}
+  watchdog: k3s-mgr
+schedule:
+  drills: "30 6 * * *"
+notify:
+  urls: [{file: docfast.notify-url}]
+  ping: {backup: {file: docfast.ping-url}}
+escrow:
+  recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]
+targets:
+  new-cluster: {provider: hetzner, token: {file: hcloud.token}}
+kubernetes:
+  namespace: drkit
+  database_namespaces: [postgres]

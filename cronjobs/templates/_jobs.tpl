@@ -1,0 +1,41 @@
+{{/* The section `schedule` with its defaults. A job that is set to null stays off. */}}
+{{- define "drkit.schedule" -}}
+{{- $schedule := .Files.Get "schedule-defaults.json" | fromJson }}
+{{- range $key, $value := .Values.schedule }}
+  {{- $_ := set $schedule $key $value }}
+{{- end }}
+{{- toJson $schedule }}
+{{- end }}
+
+{{/* The CronJobs by component: the name of drkit's job, and its `cron`. */}}
+{{- define "drkit.cronjobs" -}}
+{{- $jobs := dict }}
+{{- range $vault := list "cluster" "databases" }}
+  {{- with dig $vault "schedule" "" ($.Values.vaults | default dict) }}
+    {{- $_ := set $jobs (print "backup-" $vault) (dict "job" (print "backup/" $vault) "cron" .) }}
+  {{- end }}
+{{- end }}
+{{- $schedule := include "drkit.schedule" . | fromJson }}
+{{- range $job := list "prune" "verify" "verify-deep" "drills" "rehearsal" }}
+  {{- with get $schedule (replace "-" "_" $job) }}
+    {{- $_ := set $jobs $job (dict "job" $job "cron" (kindIs "string" . | ternary (dict "cron" .) .).cron) }}
+  {{- end }}
+{{- end }}
+{{- with $jobs.drills }}
+  {{- $_ := set $jobs "drills-away" . }}
+{{- end }}
+{{- toJson $jobs }}
+{{- end }}
+
+{{/* The rows of components.yaml that this release has. */}}
+{{- define "drkit.components" -}}
+{{- $table := .Files.Get "components.yaml" | fromYaml }}
+{{- $components := pick $table "service" "check" "uninstall" }}
+{{- range $name, $_ := include "drkit.cronjobs" . | fromJson }}
+  {{- $_ := set $components $name (get $table $name) }}
+{{- end }}
+{{- if (.Values.drills | default dict).allow }}
+  {{- $_ := set $components.check "roles" (concat $components.check.roles (list "faults" "lease")) }}
+{{- end }}
+{{- toJson $components }}
+{{- end }}

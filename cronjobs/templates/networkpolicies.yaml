@@ -1,0 +1,46 @@
+{{- /* A policy cannot match host names, so it limits the ports. */}}
+{{- $settings := .Values.kubernetes }}
+{{- $vaults := list }}
+{{- range .Values.vaults }}
+  {{- $vaults = append $vaults (include "drkit.port" .url | default 22) }}
+{{- end }}
+{{- $web := list 80 443 }}
+{{- range .Values.health }}
+  {{- $web = append $web (include "drkit.port" .url) }}
+{{- end }}
+{{- $configured := append $settings.ports (dig "metrics" "push" "" .Values.AsMap | default "" | include "drkit.port") }}
+{{- $ports := dict "api" (list 443 6443) "web" $web "mail" (list 25 465 587) "configured" $configured }}
+{{- $_ := set $ports "nodes" (list 22 (dig "cluster" "ssh" "port" "" .Values.AsMap)) }}
+
+{{- range $name, $component := include "drkit.components" . | fromJson }}
+{{- $allowed := $vaults }}
+{{- range $component.egress }}
+  {{- $allowed = concat $allowed (get $ports .) }}
+{{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "drkit.metadata" (list $ $name) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "drkit.labels" $name | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  {{- if eq $name "service" }}
+  ingress:
+    - from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote $settings.monitoring_namespace }}}}}]
+      ports: [{port: 9090}]
+  {{- end }}
+  egress:
+    - ports: [{port: 53, protocol: UDP}, {port: 53}]
+    - ports:
+        {{- range compact $allowed | toStrings | uniq }}
+        - port: {{ . }}
+        {{- end }}
+{{- end }}
+
+{{- /* The port in a URL, or nothing. */}}
+{{- define "drkit.port" }}
+{{- regexFind ":[0-9]+$" (urlParse .).host | trimPrefix ":" }}
+{{- end }}

@@ -1,0 +1,36 @@
+{{- /* Renders nothing. Refuses values with which drkit would fail unnoticed, or could not work in a pod. */}}
+{{- $init := "run: drkit init --kubernetes" }}
+{{- if not .Values.vaults }}
+  {{- fail (printf "the values are your drkit.yaml; %s, and add: -f values.yaml" $init) }}
+{{- end }}
+
+{{- $pings := dig "notify" "ping" dict .Values.AsMap | default dict }}
+{{- if not (or $pings.backup (get $pings "backup/cluster") (get $pings "backup/databases")) }}
+  {{- fail (printf "drkit dies with the cluster, so it needs a dead man's switch outside (notify.ping.backup); %s" $init) }}
+{{- end }}
+
+{{- $escrow := printf "drkit dies with the cluster, so it needs an exported escrow bundle; %s" $init }}
+{{- if not (dig "escrow" "recipients" list .Values.AsMap) }}
+  {{- fail $escrow }}
+{{- end }}
+{{- /* lookup finds nothing without a cluster, as in `helm template`. */}}
+{{- $secret := printf "%s-service" .Values.kubernetes.secret_prefix }}
+{{- if lookup "v1" "Namespace" "" "kube-system" }}
+  {{- if not (dig "data" "escrow.json" "" (lookup "v1" "Secret" .Release.Namespace $secret)) }}
+    {{- fail (printf "Secret %s/%s records no export: %s" .Release.Namespace $secret $escrow) }}
+  {{- end }}
+{{- end }}
+
+{{- range $name, $vault := .Values.vaults }}
+  {{- if not (hasPrefix "ssh://" $vault.url) }}
+    {{- fail (printf "vaults.%s.url: a directory would be lost with the cluster; use ssh://USER@HOST:PORT/./DIR" $name) }}
+  {{- end }}
+{{- end }}
+{{- with (include "drkit.schedule" . | fromJson).rehearsal }}
+  {{- if or (kindIs "string" .) (not .to) }}
+    {{- fail "schedule.rehearsal: a pod cannot start a cluster in containers; name a target with `to`" }}
+  {{- end }}
+{{- end }}
+{{- if eq (dig "drills" "watchdog" "" .Values.AsMap | toString) "local" }}
+  {{- fail "drills.watchdog: a local watchdog would stop with drkit's pod; name a node" }}
+{{- end }}

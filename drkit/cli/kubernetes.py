@@ -1,0 +1,126 @@
+"""``drkit kubernetes``: the image of the Helm chart, and the hidden commands that the chart's pods run."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import typer
+
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    job_log,
+    print_line,
+    reporter,
+    show_json,
+)
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(3, 10, 11, 12), no_args_is_help=True)
+    group.callback()(kubernetes)
+    group.command("push-image", epilog=exit_codes_help(3, 10, 11, 12))(push_image)
+    for command in (serve, job, away_drills, finish_drills, status, uninstall):
+        group.command(hidden=True, epilog=exit_codes_help())(command)
+    app.add_typer(group, name="kubernetes")
+
+
+def kubernetes() -> None:
+    """Prepare the Helm chart, which runs drkit in the cluster.
+
+    Start with: drkit init --kubernetes
+    """
+
+
+@handle_errors
+def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Copy drkit's image to the nodes, without a registry.
+
+    Reads the output of `docker save` from stdin, and sets kubernetes.image. The vault keeps a copy, which `drkit init`
+    brings to new nodes, and a restore to the new cluster. In a clone, `make push-image` builds the image and runs this.
+    """
+    from drkit.common.errors import UsageError
+    from drkit.setup.chart import node_image
+    from drkit.vault.site import open_site
+
+    if sys.stdin.isatty():
+        raise UsageError("expected an image on stdin", "make push-image")
+    with reporter() as progress:
+        pushed = node_image.push_image(open_site(config_file), sys.stdin.buffer, progress)
+    if as_json:
+        show_json(pushed)
+    else:
+        print_line(f"every node has {pushed.image}; next: helm install, or helm upgrade")
+
+
+@handle_errors
+def serve(config_file: ConfigOption = None) -> None:
+    """Archive WAL, run the short jobs, and report on all jobs."""
+    from drkit.common.config.loader import find_config
+    from drkit.service.in_cluster.service_pod import run_service_pod
+
+    run_service_pod(find_config(config_file), job_log())
+
+
+@handle_errors
+def job(name: Annotated[str, typer.Argument(help="The job's name.")], config_file: ConfigOption = None) -> None:
+    """Run the job of a CronJob."""
+    from drkit.common.config.loader import find_config
+    from drkit.service.in_cluster.cronjob_pod import run_cronjob_pod
+
+    raise typer.Exit(run_cronjob_pod(find_config(config_file), name, job_log()).exit_status)
+
+
+@handle_errors
+def away_drills(
+    handover: Annotated[str, typer.Argument(help="What the first pod has left, as JSON.")],
+    config_file: ConfigOption = None,
+) -> None:
+    """Run the drills that affect the node of the other pods."""
+    from drkit.service.in_cluster.away_drills import DrillHandover, run_away_drills
+    from drkit.service.in_cluster.cronjob_pod import spooling_context
+    from drkit.vault.site import read_own_config
+
+    config, file = read_own_config(config_file)
+    result = run_away_drills(
+        config, file, DrillHandover.model_validate_json(handover), spooling_context(config, job_log())
+    )
+    raise typer.Exit(result.exit_status)
+
+
+@handle_errors
+def finish_drills(config_file: ConfigOption = None) -> None:
+    """Add the result of away-drills, from stdin, to the history."""
+    from drkit.service.in_cluster import away_drills as away
+    from drkit.service.in_cluster.cronjob_pod import spooling_context
+    from drkit.vault.site import read_own_config
+
+    config, file = read_own_config(config_file)
+    returned = away.DrillReturn.model_validate_json(sys.stdin.buffer.read())
+    away.finish_drills(config, file, returned, spooling_context(config, job_log()))
+
+
+@handle_errors
+def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - formats errors
+    """Print the status for a machine outside the cluster."""
+    from drkit.service.in_cluster.remote_history import StatusReply
+    from drkit.service.read_status import read_status
+    from drkit.vault.site import open_site
+
+    result, vault_error = read_status(open_site(config_file), reporter())
+    if vault_error is not None:
+        raise vault_error
+    show_json(StatusReply(status=result, points=result.recovery_points))
+
+
+@handle_errors
+def uninstall(config_file: ConfigOption = None) -> None:
+    """Stop the other pods, and remove replication slots and faults."""
+    from drkit.common.config.loader import find_config
+    from drkit.service.in_cluster.uninstall_hook import prepare_uninstall
+
+    prepare_uninstall(find_config(config_file), reporter())

@@ -1,0 +1,128 @@
+"""How a pod of the Helm chart reads ``drkit.yaml``, which was written for the user's machine.
+
+The chart mounts its values as ``drkit.yaml``, and the Secrets that the pod needs as the directory ``keys`` beside it.
+Each secret is read from the key that has the name of its setting, wherever ``drkit.yaml`` says that it is.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from drkit.common.config.model import Config
+from drkit.common.config.references import KeyPath, find_secret_references, key_file_name
+from drkit.common.config.sections import DATABASES, IN_CLUSTER, WAL, Secret, Server, SshConfig
+from drkit.common.errors import ConfigurationError
+from drkit.common.state_files import StateFile
+from drkit.common.values import Value
+
+COMPONENT_VARIABLE = "DRKIT_COMPONENT"
+"""The chart sets it to the pod's label ``app.kubernetes.io/component``."""
+DRILLS_COMPONENT = "drills"
+KEYS_DIRECTORY = Path("keys")
+SETUP_KEY, DATABASES_SIGNING_KEY = "setup.json", "signing_key.databases"
+UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
+
+_DATABASE_BACKUP = "backup-databases"
+_WITH_PRUNE_KEYS = ("prune", "check")
+
+
+class PodSetup(Value):
+    """The settings that a restore changes. They are in a Secret, so that an adoption needs no ``helm upgrade``."""
+
+    restore: str
+    """The restore that had built the cluster when its Secrets were written; empty for the original cluster."""
+    restored_by: str
+    servers: list[Server]
+    """With the addresses that they have inside the cluster."""
+    ssh_user: str | None
+    ssh_port: int | None
+    drills_address: str | None
+    drills_watchdog: str | None
+
+
+def own_component() -> str:
+    """Return which of the chart's pods this process runs in, or an empty string."""
+    return os.environ.get(COMPONENT_VARIABLE, "")
+
+
+def read_pod_setup(config_file: Path) -> PodSetup:
+    """Return the settings that ``drkit init`` or ``drkit adopt`` has stored for the pods.
+
+    Raises:
+        ConfigurationError: they are missing, or another version of drkit has written them.
+    """
+    path = config_file.parent / KEYS_DIRECTORY / SETUP_KEY
+    if setup := StateFile[PodSetup | None](path, PodSetup, default=None).read():
+        return setup
+    raise ConfigurationError(f"{path} cannot be read", UPDATE_HINT)
+
+
+def for_pods(config: Config, setup: PodSetup) -> Config:
+    """Return a configuration with the keys of the Secrets, and with the cluster as it is seen from inside.
+
+    Args:
+        config: as it was validated: its paths are not resolved, and it has no derived vault.
+    """
+    placeholder = Path()
+    ssh = SshConfig(user=setup.ssh_user, port=setup.ssh_port, key=placeholder, known_hosts=placeholder)
+    cluster = {"kubeconfig": IN_CLUSTER, "ssh": ssh, "servers": setup.servers, "agents": []}
+    changes: dict[KeyPath, Any] = {("cluster", key): value for key, value in cluster.items()}
+    changes |= {("vaults", name, "ssh", "known_hosts"): placeholder for name in config.vaults}
+    if config.cluster.restored_by != setup.restored_by:  # the values are older than the last restore
+        changes["cluster", "restored_by"] = setup.restored_by
+        changes |= {("drills", "address"): setup.drills_address, ("drills", "watchdog"): setup.drills_watchdog}
+    config = _with_changes(config, changes)
+
+    keys: dict[KeyPath, Any] = {}
+    for reference in find_secret_references(config):
+        path = KEYS_DIRECTORY / key_file_name(reference.name)
+        keys[reference.config_path] = Secret(file=path) if isinstance(reference.value, Secret) else path
+    return _with_changes(config, keys)
+
+
+def for_component(config: Config, component: str) -> Config:
+    """Return the result of ``for_pods`` without what one kind of pod has no keys or directories for."""
+    changes: dict[KeyPath, Any] = {("metrics", "textfile"): None}
+    if config.staging:
+        changes[("staging",)] = Path(tempfile.gettempdir())
+    for name in () if component in _WITH_PRUNE_KEYS else config.vaults:
+        changes |= {("vaults", name, "ssh", "prune_key"): None, ("vaults", name, "storage_box", "prune_token"): None}
+    config = _with_changes(config, changes)
+    if component != _DATABASE_BACKUP:
+        return config
+    return _with_changes(
+        config,
+        {
+            ("vaults",): {name: config.vaults[name] for name in database_vaults(config)},
+            ("signing_key",): Secret(file=KEYS_DIRECTORY / DATABASES_SIGNING_KEY),
+            ("cluster", "token"): None,
+            **{path: [] for path in (("cluster", "servers"), ("volumes",), ("command_sources",))},
+        },
+    )
+
+
+def database_vaults(config: Config) -> list[str]:
+    """Return the vaults that the backup of the databases opens."""
+    return [name for name in config.vaults if name == WAL or name in config.vaults_for_group(DATABASES)]
+
+
+def _with_changes(config: Config, changes: dict[KeyPath, Any]) -> Config:
+    for path, value in changes.items():
+        config = _replace(config, path, value)
+    return config
+
+
+def _replace(node: Any, path: KeyPath, value: Any) -> Any:
+    if not path:
+        return value
+    key, rest = path[0], path[1:]
+    if isinstance(node, BaseModel):
+        return node.model_copy(update={str(key): _replace(getattr(node, str(key)), rest, value)})
+    copy = node.copy()
+    copy[key] = _replace(node[key], rest, value)
+    return copy

@@ -1,0 +1,46 @@
+"""The events of the CronJobs' pods, on their way to the Deployment, which alone has the notification URLs.
+
+A success therefore reaches the dead man's switch only while both the CronJob and the Deployment work.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+
+from drkit.common import state
+from drkit.common.state_files import StateFile
+from drkit.common.values import Value
+from drkit.service.monitor.job_events import JobEvent
+from drkit.vault.points.archive_names import slug
+
+
+class StartedJob(Value):
+    """The start of a run."""
+
+    job: str
+    kind: str
+
+
+class EventSpool:
+    """A directory with one file for each event."""
+
+    def __init__(self, cluster: str) -> None:
+        self._directory = state.state_dir() / "schedule" / slug(cluster) / "events"
+
+    def add(self, event: JobEvent | StartedJob) -> None:
+        self._file(f"{time.time_ns()}-{os.getpid()}.json").write(event)
+
+    def add_start(self, job: str, kind: str) -> None:
+        self.add(StartedJob(job=job, kind=kind))
+
+    def take(self) -> Iterator[JobEvent | StartedJob]:
+        """Yield the events in order. Each is removed when the caller asks for the next."""
+        for name in sorted(path.name for path in self._directory.glob("[0-9]*.json")):
+            if event := self._file(name).read():
+                yield event
+            self._file(name).remove()
+
+    def _file(self, name: str) -> StateFile[JobEvent | StartedJob | None]:
+        return StateFile(self._directory / name, JobEvent | StartedJob, default=None)

@@ -1,0 +1,66 @@
+"""The Deployment's HTTP port, for Prometheus and for the readiness probe.
+
+Metrics take seconds to collect from the vaults. A scrape gets the last ones at once, and starts a process that collects
+new ones if they are old. Without scrapes, nothing is collected.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from drkit.common import process
+from drkit.common.progress import Log
+from drkit.service.schedule.metrics_publisher import MetricsPublisher
+
+PORT = 9090
+_MAX_AGE_SECONDS = 600.0
+_REQUEST_SECONDS = 10.0
+
+
+class _MetricsCache:
+    def __init__(self, config_file: Path, stopping: threading.Event, log: Log) -> None:
+        self._file = Path(tempfile.gettempdir()) / "drkit.prom"
+        command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
+        self._publisher = MetricsPublisher(command, stopping, log)
+        self._lock, self._due = threading.Lock(), 0.0
+
+    def read(self) -> bytes:
+        with self._lock:
+            if time.monotonic() >= self._due:
+                self._due = time.monotonic() + _MAX_AGE_SECONDS
+                threading.Thread(target=self._publisher.publish, daemon=True).start()
+        return self._file.read_bytes() if self._file.exists() else b""
+
+
+@contextmanager
+def serve_cached_metrics(config_file: Path, stopping: threading.Event, log: Log) -> Iterator[None]:
+    """Answer on all addresses during the block. The chart's NetworkPolicy limits the clients."""
+    cache = _MetricsCache(config_file, stopping, log)
+
+    class Handler(BaseHTTPRequestHandler):
+        timeout = _REQUEST_SECONDS
+
+        def do_GET(self) -> None:
+            body = cache.read() if self.path == "/metrics" else b""
+            self.send_response(HTTPStatus.OK)
+            self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("", PORT), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield
+        finally:
+            server.shutdown()

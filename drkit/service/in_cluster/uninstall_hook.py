@@ -1,0 +1,51 @@
+"""What ``helm uninstall`` runs first: stop drkit's pods, and remove what they keep on databases and nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from drkit.cluster.kube import fields
+from drkit.common.config.loader import load_config
+from drkit.common.config.pod_config import own_component
+from drkit.common.errors import FaultFailed, PreflightFailed
+from drkit.common.progress import Reporter
+from drkit.common.waiting import NotReady, wait_for
+from drkit.drill.undo_drills import undo_drills
+from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
+from drkit.service.schedule.job_queue import JobQueue
+from drkit.sources.kinds import KINDS
+
+_STOP_SECONDS = 240.0
+"""Longer than the grace period of the pods, in which a drill reverts its faults."""
+
+
+def prepare_uninstall(file: Path, reporter: Reporter) -> None:
+    """Stop all jobs, archive the last WAL, drop the replication slots, and revert what drills have left. Idempotent.
+
+    Raises:
+        DrkitError: something may be left. Helm then keeps the release, so that the user can try again.
+    """
+    config = load_config(file)
+    with reporter.task("stopping the jobs"):
+        _stop_other_pods(ChartRelease.of(config))
+    JobQueue(config.cluster.name).release()
+    for kind in KINDS.values():
+        kind.release(config, reporter, everything=True)
+    cleanup = undo_drills(file, reporter)
+    for line in cleanup.reverted:
+        reporter.note(line)
+    if cleanup.failed:
+        raise FaultFailed("\n".join(["cannot revert the leftovers of a drill:", *cleanup.failed]), "drkit drill undo")
+
+
+def _stop_other_pods(release: ChartRelease) -> None:
+    def require_none() -> None:
+        # In each round, because a drill may start a Job while it ends.
+        for plural in ("cronjobs", "deployments", "jobs"):
+            for obj in release.objects(plural):
+                if fields.labels(obj).get(COMPONENT_LABEL) != own_component():
+                    release.api.delete(release.path(plural, fields.name(obj)))
+        if others := [pod.name for pod in release.pods() if pod.labels.get(COMPONENT_LABEL) != own_component()]:
+            raise NotReady(", ".join(others))
+
+    wait_for("drkit's pods to end", require_none, seconds=_STOP_SECONDS, error=PreflightFailed)

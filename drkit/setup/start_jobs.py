@@ -1,0 +1,49 @@
+"""The last step of ``drkit init`` and ``drkit adopt``: get the jobs running, on this machine or in the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from drkit.common import state
+from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import Reporter
+from drkit.service.in_cluster.chart_release import ChartRelease
+from drkit.service.schedule.install_service import install_schedule
+from drkit.service.schedule.job_records import lock_name
+from drkit.setup.chart.chart_secrets import update_secrets
+from drkit.setup.chart.node_image import is_pushed, restore_image
+from drkit.vault.site import Site, open_site
+
+_SUBJECT = "schedule"
+
+
+def start_jobs(file: Path, reporter: Reporter) -> Iterator[Finding]:
+    """Install the systemd service, or give the chart's pods their Secrets and their image. Yield the outcome."""
+    site = open_site(file)
+    if site.config.kubernetes is None:
+        yield install_schedule(site.config, file)
+        return
+    try:
+        for message in _start_pods(site, reporter):
+            yield Finding(severity=Severity.OK, subject=_SUBJECT, message=message)
+    except DrkitError as error:
+        yield Finding.from_error(error, _SUBJECT)
+    if state.lock_holder(lock_name(site.config.cluster.name)):
+        message, hint = "this machine runs the jobs too", "after helm install: sudo systemctl disable --now drkit"
+        yield Finding(severity=Severity.WARNING, subject=_SUBJECT, message=message, hint=hint)
+
+
+def _start_pods(site: Site, reporter: Reporter) -> Iterator[str]:
+    release = ChartRelease.of(site.config)
+    if update_secrets(site.file):
+        yield f"stored: the Secrets in the namespace {release.namespace}"
+    if not (image := release.installed_image()):
+        return
+    if is_pushed(image) and (nodes := restore_image(site, image, reporter).nodes):
+        yield f"imported drkit's image on {', '.join(nodes)}"
+        release.restart_waiting_pods()
+    with reporter.task("waiting for drkit's pod"):
+        release.wait_for_service()
+    yield "the jobs run in the cluster"

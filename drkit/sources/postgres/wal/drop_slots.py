@@ -1,0 +1,54 @@
+"""Drop drkit's replication slot when a server is no longer archived. It would retain WAL up to its limit for good."""
+
+from __future__ import annotations
+
+from drkit.common import state
+from drkit.common.config.model import Config
+from drkit.common.config.sections import WAL, Database
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.sources.postgres.wal.wal_archiver import archive_now
+from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams, source_of
+from drkit.vault.borg import open_vaults
+from drkit.vault.points.archive_names import slug
+
+_HINT = "if the server still exists, drop its slot whose name starts with drkit_: pg_drop_replication_slot"
+
+
+def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
+    """Record the configured streams, and drop the slots of the recorded ones that are no longer configured.
+
+    Args:
+        everything: also drop those of the configured streams, after their last WAL is archived.
+
+    Raises:
+        DrkitError: the slot of a configured stream could not be dropped. Other failures are warnings.
+    """
+    path = state.state_dir() / WAL / f"{slug(config.cluster.name)}.slots.json"
+    file: StateFile[dict[str, Database]] = StateFile(path, dict[str, Database], default={})
+    streams, recorded = configured_streams(config), file.read()
+    remaining = {stream.name: stream.entries[0] for stream in streams}
+    current_entries = {source_of(entry): entry for entry in config.databases}
+    for name in recorded.keys() - remaining.keys():
+        try:
+            _drop(WalStream(config, name, (current_entries.get(source_of(recorded[name]), recorded[name]),)), reporter)
+        except DrkitError as error:
+            reporter.warn(f"{name}: cannot drop the replication slot: {error.message}; {_HINT}")
+            remaining |= {name: recorded[name]} if error.transient else {}
+    if remaining != recorded:
+        file.write(remaining)
+    for stream in streams if everything else ():
+        try:
+            archive_now(WalArchive(config, open_vaults(config), reporter), stream)
+        except DrkitError as error:
+            reporter.warn(f"{stream.name}: cannot archive the last WAL: {error.message}")
+        _drop(stream, reporter)
+
+
+def _drop(stream: WalStream, reporter: Reporter) -> None:
+    with stream.connect() as primary, primary.session() as session:
+        if not primary.drop_slot(session):
+            raise SourceFailed(f"{stream.name}: another client keeps using the slot {primary.slot}", transient=True)
+    reporter.note(f"{stream.name}: dropped the replication slot {primary.slot}")

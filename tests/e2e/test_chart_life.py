@@ -1,0 +1,266 @@
+"""The life of a cluster that has no machine beside it: drkit runs from the Helm chart, installed as the README says.
+
+The owner's machine has no service. It only types commands, and is lost together with the cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+from docker import DockerClient
+
+from drkit.common.config.loader import ABSENT, edit_config
+from drkit.common.config.references import KeyPath
+from drkit.common.errors import NOT_SAFE
+from drkit.drill.scenario_files import bundled_dir
+from drkit_lab.image_build import concurrently
+from drkit_lab.packages import ensure_helm
+from tests.support import ROOT
+from tests.support.lab.admin_machine import AdminMachine
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
+from tests.support.runbooks import document
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+
+CONFIG = ".config/drkit/drkit.yaml"
+DRILLS = ("worker-down", "worker-with-primary-down", "control-plane-down")
+MAX_IDLE_BYTES = 150e6
+_PATCH = {
+    "apiVersion": "apps/v1",
+    "kind": "Deployment",
+    "metadata": {"name": "wiki", "namespace": "wiki"},
+    "spec": {"revisionHistoryLimit": 3},
+    "take_over": True,
+}
+_SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%'"
+_JOB_SECONDS = 900
+
+
+def test_life_in_the_cluster(world: World) -> None:
+    machine = install_from_the_readme(world)
+    turn_everything_on(world, machine)
+    await_scheduled_jobs(world)
+    lose_a_patch(world)
+    await_drills(world, machine)
+    read_status_with_only_a_kubeconfig(world, machine)
+
+    world.write("before the disaster")
+    machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    machine = restore_on_blank_machine(world, machine)
+    world.assert_nothing_is_lost()
+    continue_after_the_restore(world, machine)
+    uninstall(world, machine)
+
+
+def install_from_the_readme(world: World) -> AdminMachine:
+    machine = world.boot_machine()
+    world.hand_out_credentials(machine)
+    install_helm(machine)
+    block = next(block.text for block in document("README.md").blocks if "helm install" in block.text)
+    before, _, after = block.partition("make push-image")
+    machine.type(f"mkdir /media/DRIVE /media/OTHER_DRIVE\n{before}", world.init_answers())
+    assert "helm install" in machine.type("drkit status", expect=NOT_SAFE)
+
+    ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
+    endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), world.api.endpoint)
+    edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
+    # The owner's machine has no Docker engine, so this one builds.
+    subprocess.run(["make", "push-image", f"DRKIT={machine.command('drkit')}", "ARCH="], cwd=ROOT, check=True)
+    world.inbox.sent.clear()
+    assert "k3s: SAFE" in machine.type(after)
+    assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
+    assert "no check failed" in machine.type(documented("cronjobs/README.md", "helm test"))
+    return machine
+
+
+def turn_everything_on(world: World, machine: AdminMachine) -> None:
+    """Add WAL archiving, a patch and drills, and let every CronJob be due in a moment."""
+    for name in DRILLS:
+        scenario = yaml.safe_load((bundled_dir() / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
+        scenario["faults"][0]["duration"] = 5
+        machine.write(
+            f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
+        )
+    now, later = (
+        f"{time:%-M %-H} * * *" for time in (datetime.now(UTC) + timedelta(minutes=ahead) for ahead in (1, 3))
+    )
+    drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
+    drills["address"] = world.lab["load_balancer"]["address"]
+    changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
+    changes |= {("drills", key): value for key, value in drills.items()}
+    changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
+    changes[("patches",)] = [_PATCH]
+    changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
+    changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": later}
+    edit(machine, changes)
+    world.inbox.sent.clear()
+    upgrade(machine)
+
+
+def await_scheduled_jobs(world: World) -> None:
+    for name in ("backup-cluster", "backup-databases", "verify-deep", "prune"):
+        until(lambda: job_outcome(world, name), _JOB_SECONDS, 3)  # noqa: B023 - called at once
+        assert job_outcome(world, name) == "Complete", logs(world, name)
+    until(lambda: [request.path for request in world.inbox.sent].count("/ping") >= 2, 30, 1)
+
+
+def lose_a_patch(world: World) -> None:
+    def limit() -> str:
+        return world.kubectl("-n", "wiki", "get", "deployment/wiki", "-o", "jsonpath={.spec.revisionHistoryLimit}")
+
+    world.kubectl("-n", "wiki", "patch", "deployment/wiki", "-p", '{"spec": {"revisionHistoryLimit": 9}}')
+    until(lambda: limit() == "3", _JOB_SECONDS, 2)
+
+
+def await_drills(world: World, machine: AdminMachine) -> None:
+    until(lambda: job_outcome(world, "drills"), 2 * _JOB_SECONDS, 5)
+    until(lambda: job_outcome(world, "drills-away"), _JOB_SECONDS, 5)
+    nodes = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod["spec"]["nodeName"] for pod in pods(world)}
+    assert nodes.pop("drills-away").startswith("agent-")
+    assert set(nodes.values()) == {"server-1"}
+    history = "cat /var/lib/drkit/shared/state/drkit/drills/*.jsonl | grep '\"injections\"'"
+    drills = [json.loads(line)["drill"] for line in in_service(world, history).splitlines()]
+    targets = sorted(drill["injections"][0]["target"] for drill in drills)
+    assert targets == ["agent-1", "agent-2", "server-1"], logs(world, "drills") + logs(world, "drills-away")
+    assert "worker-with-primary-down" in machine.type("drkit drill list")
+
+
+def read_status_with_only_a_kubeconfig(world: World, machine: AdminMachine) -> None:
+    laptop = "XDG_CONFIG_HOME=/nowhere XDG_STATE_HOME=/tmp/laptop drkit"
+    with writing(world):
+        until(lambda: wal_lag(world) < 60, 180, 2)
+        status = json.loads(machine.type(f"{laptop} status --json"))
+        assert wal_lag(world) < 60
+    assert status["verdict"] == "safe"
+    assert {drill["scenario"] for drill in status["drills"]} == set(DRILLS)
+    succeeded = {job["name"] for job in status["jobs"] if job["succeeded"]}
+    assert succeeded >= {"backup/cluster", "backup/databases", "verify-deep", "prune", "drills", "harden"}
+    until(lambda: "drkit_wal_lag_seconds" in in_service(world, _SCRAPE), 120, 3)
+    until(lambda: service_bytes(world) < MAX_IDLE_BYTES, 90, 2)
+
+
+_SCRAPE = """python3 -c 'import urllib.request as r; print(r.urlopen("http://127.0.0.1:9090/metrics").read())'"""
+
+
+def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
+    world.write("after the disaster")
+    machine.type("mv ~/*escrow* /media\ndrkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    assert "k3s: SAFE" in machine.type("drkit status")
+    assert psql(world, _SLOTS) == "1"
+
+    install_helm(machine)
+    edit(machine, {("databases",): ABSENT, ("schedule",): ABSENT})
+    upgrade(machine)
+    until(lambda: psql(world, _SLOTS) == "0", 60, 2)
+
+
+def uninstall(world: World, machine: AdminMachine) -> None:
+    edit(machine, {("databases",): [{"cnpg": "postgres/main-db", "continuous": True}]})
+    upgrade(machine)
+    until(lambda: psql(world, _SLOTS) == "1", 60, 2)
+    points = {point["id"] for point in json.loads(machine.type("drkit points list --json"))["points"]}
+
+    machine.type(documented("cronjobs/README.md", "helm uninstall"))
+    assert psql(world, _SLOTS) == "0"
+    until(lambda: not pods(world), 60, 2)
+    assert "nothing to revert" in machine.type("drkit drill undo")
+    assert points <= {point["id"] for point in json.loads(machine.type("drkit points list --json"))["points"]}
+
+
+def install_helm(machine: AdminMachine) -> None:
+    subprocess.run(["docker", "cp", ensure_helm(), f"{machine.container.name}:/usr/local/bin/"], check=True)
+    machine.type("ln -s /clone/cronjobs .")
+
+
+def upgrade(machine: AdminMachine) -> None:
+    machine.type(
+        f"drkit init --no-input\nmv ~/.config/drkit/*.age /media\n{documented('cronjobs/README.md', 'helm upgrade')}"
+    )
+
+
+def read_config(machine: AdminMachine) -> Any:
+    return yaml.safe_load(machine.read(f"~/{CONFIG}"))
+
+
+def edit(machine: AdminMachine, changes: Mapping[KeyPath, Any]) -> None:
+    machine.write(CONFIG, edit_config(machine.read(f"~/{CONFIG}").decode(), changes).encode())
+
+
+def pods(world: World) -> list[Any]:
+    return list(json.loads(world.kubectl("-n", "drkit", "get", "pods", "-o", "json"))["items"])
+
+
+def in_service(world: World, script: str) -> str:
+    return world.kubectl("-n", "drkit", "exec", "deployment/drkit", "--", "sh", "-c", script)
+
+
+def job_outcome(world: World, component: str) -> str:
+    """Return how a component's Job has ended, or an empty string. A drill may have stopped the API."""
+    conditions = "jsonpath={.items[*].status.conditions[*].type}"
+    try:
+        types = world.kubectl("-n", "drkit", "get", "jobs", _selecting(component), "-o", conditions).split()
+    except subprocess.CalledProcessError:
+        return ""
+    return next((outcome for outcome in ("Failed", "Complete") if outcome in types), "")
+
+
+def logs(world: World, component: str) -> str:
+    return world.kubectl("-n", "drkit", "logs", _selecting(component), "--tail=50")
+
+
+def _selecting(component: str) -> str:
+    return f"--selector=app.kubernetes.io/component={component}"
+
+
+def psql(world: World, query: str) -> str:
+    argv = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--", "psql", "-At", "--command", query)
+    return world.kubectl(*argv).strip()
+
+
+def wal_lag(world: World) -> float:
+    report = json.loads(in_service(world, "drkit schedule archive --check --json || true"))
+    return min((entry["lag_seconds"] for entry in report.get("continuous", ())), default=float("inf"))
+
+
+def service_bytes(world: World) -> int:
+    """Return the memory of the Deployment's processes. Pages that several share count once."""
+    kilobytes = in_service(world, "cat /proc/[0-9]*/smaps_rollup 2>/dev/null | grep ^Pss: || true").split()[1::3]
+    return sum(map(int, kilobytes)) * 1024
+
+
+@contextmanager
+def writing(world: World) -> Iterator[None]:
+    """Commit a transaction every few seconds, because an idle server is archived less often."""
+    done = threading.Event()
+
+    def write() -> None:
+        while not done.wait(3):
+            psql(world, "select txid_current()")
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        yield
+    finally:
+        done.set()
+        writer.join()
+
+
+@pytest.fixture
+def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
+    def build_images() -> str:
+        return concurrently(admin_image, lambda: subprocess.check_output([ROOT / "tools/image"]))[0]
+
+    with open_world(lab_user, docker_engine, build_images, agents=2) as opened:
+        yield opened

@@ -1,0 +1,176 @@
+"""A cluster in a Hetzner project, and the machines and the inbox of its owner, for the tests of a whole life."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import hcloud
+from docker import DockerClient
+
+from drkit.common.progress import PlainReporter
+from drkit_lab import running_lab
+from drkit_lab.hetzner_api.container_backend import ContainerBackend, import_lab
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from drkit_lab.image_build import concurrently
+from drkit_lab.storage_box_server import BACKUP_ACCOUNT
+from drkit_lab.topology import ContainerRole, LabTopology, docker_name
+from tests.support.http_sink import Sink, sink
+from tests.support.lab.admin_machine import AdminMachine, boot_admin_machine
+from tests.support.lab.lab_commands import LabUser
+from tests.support.lab.lost_cluster import request_document, workload_images
+from tests.support.runbooks import document
+from tests.support.terminal import Answers
+from tests.support.waiting import until
+
+_SECONDS = 180
+_WIKI = """
+apiVersion: v1
+kind: Namespace
+metadata: {name: wiki}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: pages, namespace: wiki}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: wiki, namespace: wiki}
+spec:
+  selector: {matchLabels: {app: wiki}}
+  template:
+    metadata: {labels: {app: wiki}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      volumes: [{name: pages, persistentVolumeClaim: {claimName: pages}}]
+      containers:
+        - name: wiki
+          image: IMAGE
+          workingDir: /pages
+          volumeMounts: [{name: pages, mountPath: /pages}]
+          command: [sh, -c, "ls uploads >/tmp/seen-at-start; exec sleep infinity"]
+"""
+
+
+def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
+    """Lose the servers and the owner's machine, and return the machine that has restored the cluster."""
+    bundle, key = old.read("/media/DRIVE/*"), old.read("/media/OTHER_DRIVE/*")
+    old.lose()
+    world.lose_servers()
+    machine = world.boot_machine()
+    machine.write("escrow.age", bundle)
+    command = documented("runbooks/every-server-lost.md", "drkit restore --escrow")
+    machine.type(command, [("private key", key.decode().strip())])
+    return machine
+
+
+def documented(page: str, start: str) -> str:
+    """Return the first command on a page that starts with these words."""
+    return str(re.findall(rf"(?m)(?:^|`)({re.escape(start)}[^`\n]*)", document(page).text)[0])
+
+
+@dataclass
+class World:
+    """The cluster, its Hetzner project, the owner's inbox, and what the applications' users have stored."""
+
+    engine: DockerClient
+    lab: dict[str, Any]
+    topology: LabTopology
+    api: HetznerStandIn
+    inbox: Sink
+    admin_image: str
+    stored: dict[str, str] = field(default_factory=dict)
+
+    def boot_machine(self) -> AdminMachine:
+        endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), self.api.endpoint)
+        return boot_admin_machine(self.engine, self.topology, self.admin_image, endpoints)
+
+    def hand_out_credentials(self, machine: AdminMachine) -> None:
+        """Provide what the README asks for. The SSH key also stands in for the Storage Box's password."""
+        ssh = self.lab["ssh"]
+        files = {".kube/config": self.lab["kubeconfig"], ".ssh/id_ed25519": ssh["key"]}
+        for name, source in (files | {".ssh/known_hosts": ssh["known_hosts"]}).items():
+            machine.write(name, Path(source).read_bytes())
+        box, keys = self.topology.first(ContainerRole.BOX).name, f"{BACKUP_ACCOUNT.home}/.ssh/authorized_keys"
+        subprocess.check_output(
+            ["docker", "exec", "-i", box, "tee", keys], input=Path(f"{ssh['key']}.pub").read_bytes()
+        )
+
+    def init_answers(self) -> Answers:
+        """Return the questions of ``drkit init`` with their answers."""
+        return [
+            ("Name for these backups", ""),
+            ("Store them in", f"{self.lab['box']['url']}k3s"),
+            ("HCLOUD_TOKEN (not shown", self.api.token),
+            ("NOTIFY_URL (not shown", f"json://{self.inbox.address}/message"),
+            ("PING_URL (not shown", f"http://{self.inbox.address}/ping"),
+            ("Back up the files of wiki/pages", ""),
+            ("has the host key", "y"),
+            ("append-only keys", "y"),
+        ]
+
+    def lose_servers(self) -> None:
+        for deletion in [server.delete() for server in self._servers()]:
+            deletion.wait_until_finished()
+
+    def _servers(self) -> list[hcloud.servers.BoundServer]:
+        return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=0.2).servers.get_all()
+
+    def kubectl(self, *words: str, stdin: str = "") -> str:
+        name = next(str(server.name) for server in self._servers() if str(server.name).startswith("server-1"))
+        argv = ["docker", "exec", "-i", docker_name(self.lab["name"], name), "k3s", "kubectl", *words]
+        return subprocess.check_output(argv, input=stdin, text=True)
+
+    def deploy_wiki(self) -> None:
+        image = self.kubectl("-n", "docfast", "get", "deployment/docfast", "-o", "jsonpath={..image}").split()[0]
+        self.kubectl("create", "-f", "-", stdin=_WIKI.replace("IMAGE", json.dumps(image)))
+
+    def in_wiki(self, script: str) -> str:
+        self.kubectl("-n", "wiki", "rollout", "status", "deployment/wiki", f"--timeout={_SECONDS}s")
+        return self.kubectl("-n", "wiki", "exec", "deployment/wiki", "--", "sh", "-ec", script)
+
+    def write(self, text: str, name: str = "") -> None:
+        """Store a text as a file of the wiki, and as a row through the site."""
+        name = name or uuid.uuid4().hex
+        self.in_wiki(f"mkdir -p uploads; echo {text} >uploads/{name}")
+        until(lambda: self._request(name, text) and self._request(name) == text, _SECONDS, 1)
+        self.stored[name] = text
+
+    def assert_nothing_is_lost(self) -> None:
+        files = dict(line.split(":") for line in self.in_wiki("cd uploads; grep -H . *").splitlines())
+        assert files == self.stored
+        until(lambda: {name: self._request(name) for name in self.stored} == self.stored, _SECONDS, 1)
+
+    def _request(self, name: str, text: str | None = None) -> str:
+        return request_document(
+            self.lab["load_balancer"]["address"], f"docfast.{self.topology.zone}", name, text
+        ).strip()
+
+
+@contextmanager
+def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], str], *, agents: int) -> Iterator[World]:
+    """Start a lab with the sample workload and a wiki, while the image of the owner's machines is built."""
+    name = f"{user.prefix}-life"
+    status, image = concurrently(
+        lambda: user.run("up", "--agents", str(agents), "--workload", "--json", name=name).out, admin_image
+    )
+    lab, topology = json.loads(status), running_lab.require_lab(engine, name)
+    backend = ContainerBackend(engine, topology, PlainReporter(), workload_images(engine, lab))
+    gateway = str(topology.subnet[1])
+    try:
+        with serve_api(backend, uuid.uuid4().hex, gateway) as api, sink(gateway) as inbox:
+            import_lab(api.project, engine, topology, {})
+            world = World(engine, lab, topology, api, inbox, image)
+            world.deploy_wiki()
+            world.write("a picture", "a.png")
+            yield world
+    finally:
+        user.run("down", name=name)
