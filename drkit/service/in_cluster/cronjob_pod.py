@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from drkit.cluster.kube.restore_record import read_restore_id
+from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
@@ -61,7 +61,7 @@ def wait_for_adoption(file: Path, log: Log) -> Config:
 
     def is_adopted() -> bool:
         try:
-            restore = read_restore_id(api)
+            restore = query_restore_id(api)
         except SourceFailed as error:
             reason = f"waiting for the cluster's API: {error.message}"
         else:

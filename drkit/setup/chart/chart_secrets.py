@@ -10,7 +10,7 @@ from pathlib import Path
 from drkit.backup.escrow.collect_keys import SIGNING_KEY, read_reference
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, Object, get_if_exists
-from drkit.cluster.kube.restore_record import read_restore_id
+from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.cluster.nodes.inventory import cluster_machines, ssh_address
 from drkit.cluster.views.node_view import NodeView
 from drkit.common import host_keys
@@ -59,7 +59,7 @@ def update_secrets(file: Path) -> bool:
     stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
     delegated = base64.b64decode(stored["databases"].get(DATABASES_SIGNING_KEY, ""))
     groups = collect_secrets(
-        file, cluster_machines(config.cluster, release.api), read_restore_id(release.api), delegated
+        file, cluster_machines(config.cluster, release.api), query_restore_id(release.api), delegated
     )
 
     namespace = _manifest("Namespace", release.namespace, labels=_RESTRICTED)
