@@ -152,7 +152,8 @@ class RehearsalFilter:
         match group:
             case "":
                 is_shared = self.in_live_cluster or not _LOCAL_VOLUME_SOURCES & _spec(obj).keys()
-                is_backup_secret = kind == "Secret" and (fields.namespace(obj), fields.name(obj)) in self.secrets
+                is_mounted = (fields.namespace(obj), fields.name(obj)) in self.secrets
+                is_backup_secret = kind == "Secret" and (is_mounted or is_drkit_object(obj))
                 return is_backup_secret or (kind == "PersistentVolume" and is_shared)
             case "cert-manager.io":
                 return kind in _ISSUERS and "acme" in _spec(obj)
