@@ -619,7 +619,8 @@ metadata:
   name: drkit:remover
   namespace: drkit
 rules:
-  - {apiGroups: [apps, batch], resources: [deployments, cronjobs, jobs], verbs: [delete]}
+  - {apiGroups: [apps], resources: [deployments], verbs: [delete]}
+  - {apiGroups: [batch], resources: [cronjobs, jobs], verbs: [delete]}
 ---
 # Source: drkit/templates/roles.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -49,7 +49,8 @@ metadata:
 `) }}
 
 {{ include "drkit.role" (list . "remover" $own `
-- {apiGroups: [apps, batch], resources: [deployments, cronjobs, jobs], verbs: [delete]}
+- {apiGroups: [apps], resources: [deployments], verbs: [delete]}
+- {apiGroups: [batch], resources: [cronjobs, jobs], verbs: [delete]}
 `) }}
 
 {{- /* Roles, because pods/exec in all namespaces is root on every node. */}}
@@ -74,8 +75,10 @@ metadata:
 {{- /* Dump commands run in their pods. A volume that no pod mounts gets a temporary one. */}}
 {{- $sources := dict }}
 {{- $mount := dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "create" "delete") }}
+{{- /* `drkit check` requires all of rbac-databases.yaml where a dump command runs. */}}
+{{- $clusters := dict "apiGroups" (list "postgresql.cnpg.io") "resources" (list "clusters") "verbs" (list "get") }}
 {{- range .Values.command_sources }}
-  {{- $_ := set $sources (splitList "/" .workload | first) (list $exec) }}
+  {{- $_ := set $sources (splitList "/" .workload | first) (list $exec $clusters) }}
 {{- end }}
 {{- range .Values.volumes }}
   {{- $namespace := .namespace | default .claim | splitList "/" | first }}
