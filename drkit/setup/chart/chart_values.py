@@ -66,9 +66,9 @@ def add_chart_settings(file: Path) -> Iterator[str]:
     if settings.namespace in namespaces:
         message = f"kubernetes.namespace: the administrators of a database in {settings.namespace} could read all keys"
         raise ConfigurationError(message, "choose a namespace that only drkit uses")
-    if new_namespaces := namespaces.difference(settings.database_namespaces):
+    if new_namespaces := sorted(namespaces.difference(settings.database_namespaces)):
         update_config(file, {("kubernetes", "database_namespaces"): [*settings.database_namespaces, *new_namespaces]})
-        yield f"the pods may read the databases in {', '.join(sorted(new_namespaces))}"
+        yield f"the pods may read the databases in {', '.join(new_namespaces)}"
     if new_ports := set(_ports_in_secrets(config)).difference(settings.ports):
         update_config(file, {("kubernetes", "ports"): sorted({*settings.ports, *new_ports})})
 
@@ -97,7 +97,7 @@ def link_values(file: Path, directory: Path) -> Iterator[str]:
     if link.exists():
         raise ConfigurationError(f"{link} exists, and is not drkit's", f"move it away, or use: helm … -f {file}")
     link.unlink(missing_ok=True)  # a link to a file that was removed
-    link.symlink_to(file)
+    link.symlink_to(file.absolute())
     yield f"written: {VALUES_FILE}, a link to {file}"
 
 
