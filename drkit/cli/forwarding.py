@@ -46,7 +46,7 @@ def search_release(config_file: Path | None) -> ChartRelease | None:
     from drkit.setup.discover import InitOptions, kubeconfig_candidates
 
     for file in filter(os.path.exists, kubeconfig_candidates(InitOptions())):
-        with suppress(DrkitError):
+        with suppress(ConfigurationError, SourceFailed):
             return ChartRelease.find(connect(load_kubeconfig(file), LIMITS))
     return None
 

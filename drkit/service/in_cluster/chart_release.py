@@ -57,9 +57,16 @@ class ChartRelease:
 
     @classmethod
     def find(cls, api: KubeClient) -> Self | None:
-        """Return the release in whichever namespace it is."""
-        deployments = _list(api, "/apis/apps/v1/deployments", SERVICE)
-        return cls(api, fields.namespace(deployments[0])) if deployments else None
+        """Return the release in whichever namespace it is.
+
+        Raises:
+            PreflightFailed: several namespaces have one. The administrator of any of them could imitate drkit.
+        """
+        namespaces = sorted(set(map(fields.namespace, _list(api, "/apis/apps/v1/deployments", SERVICE))))
+        if len(namespaces) > 1:
+            message = f"several namespaces have a Deployment with drkit's labels: {', '.join(namespaces)}"
+            raise PreflightFailed(message, "remove the one that is not drkit's, or use your drkit.yaml: --config FILE")
+        return cls(api, namespaces[0]) if namespaces else None
 
     def path(self, plural: str, name: str = "") -> str:
         """Return the API path of a collection in the namespace, or of one object."""
