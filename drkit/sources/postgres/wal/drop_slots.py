@@ -32,8 +32,11 @@ def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
     remaining = {stream.name: stream.entries[0] for stream in streams}
     current_entries = {source_of(entry): entry for entry in config.databases}
     for name in recorded.keys() - remaining.keys():
+        entry = current_entries.get(source_of(recorded[name]), recorded[name])
         try:
-            _drop(WalStream(config, name, (current_entries.get(source_of(recorded[name]), recorded[name]),)), reporter)
+            # In a pod, the key of a removed entry belongs to the next entry, and may lead to another server.
+            if not _drop(WalStream(config, name, (entry,)), reporter):
+                reporter.warn(f"{name}: the replication slot was not found; {_HINT}")
         except DrkitError as error:
             reporter.warn(f"{name}: cannot drop the replication slot: {error.message}; {_HINT}")
             remaining |= {name: recorded[name]} if error.transient else {}
@@ -47,8 +50,12 @@ def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
         _drop(stream, reporter)
 
 
-def _drop(stream: WalStream, reporter: Reporter) -> None:
+def _drop(stream: WalStream, reporter: Reporter) -> bool:
+    """Return False if the server has no such slot."""
     with stream.connect() as primary, primary.session() as session:
+        if not session.execute("select from pg_replication_slots where slot_name = %s", [primary.slot]).rowcount:
+            return False
         if not primary.drop_slot(session):
             raise SourceFailed(f"{stream.name}: another client keeps using the slot {primary.slot}", transient=True)
     reporter.note(f"{stream.name}: dropped the replication slot {primary.slot}")
+    return True
