@@ -90,7 +90,7 @@ metadata:
 
 {{- /* Each patched object by name. A drill compares it with a dry run, which needs the same verbs. */}}
 {{- $patched := dict }}
-{{- range concat (.Values.patches | default list) (dig "failover" "patches" list .Values.AsMap) }}
+{{- range concat (.Values.patches | default list) (.Values.failover | default dict | dig "patches" list) }}
   {{- $target := include "drkit.patchedObject" . | fromYaml }}
   {{- $_ := set $patched $target.namespace (append (get $patched $target.namespace | default list) $target.rule | uniq) }}
 {{- end }}
