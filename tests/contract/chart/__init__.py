@@ -1,0 +1,1 @@
+"""The Helm chart with the real Helm, and what its pods run."""

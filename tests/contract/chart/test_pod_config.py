@@ -1,0 +1,173 @@
+"""How each pod reads the values and the Secrets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.common.config import secrets
+from drkit.common.config.loader import load_config, update_config
+from drkit.common.config.model import Config
+from drkit.common.config.pod_config import KEYS_DIRECTORY, SETUP_KEY
+from drkit.common.config.references import find_secret_references
+from drkit.common.config.sections import Secret, Server
+from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.service.monitor.status_assessment import check_escrow_facts
+from drkit.service.read_status import read_escrow_facts
+from drkit.service.schedule.jobs import configured_jobs
+from drkit.vault.points import signing
+from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
+
+_BOX, _PRUNING = ("storage_box.token",), ("prune_key", "prune_token")
+_READERS = ("cluster.", "notify.", "drills.", "targets.", *_BOX)
+UNUSED = {
+    "service": (),
+    "check": (),
+    "backup-databases": _READERS,
+    "backup-cluster": ("notify.", "drills.", "targets.", *_BOX),
+    "verify": _READERS,
+    "verify-deep": _READERS,
+    "prune": (*_READERS, "signing_key"),
+    **dict.fromkeys(("drills", "drills-away", "rehearsal", "uninstall"), ("notify.", *_BOX)),
+}
+"""Parts of the names of the settings that a pod's commands never read. It needs the keys of all others."""
+
+
+@pytest.fixture
+def installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installation:
+    return Installation(tmp_path, monkeypatch)
+
+
+def load_as(component: str, file: Path) -> Config:
+    with as_component(component):
+        return load_config(file)
+
+
+def read_keys(config: Config, unused: tuple[str, ...] = ()) -> dict[str, str]:
+    """Return the content of each secret and key file, by its setting."""
+    return {
+        reference.name: secrets.fetch(value if isinstance(value, Secret) else Secret(file=value), reference.name)
+        for reference in find_secret_references(config)
+        if not any(part in reference.name for part in unused)
+        for value in [reference.value]
+    }
+
+
+def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installation: Installation) -> None:
+    groups, original = installation.collect(), installation.config
+    own_keys = read_keys(original)
+    for component in COMPONENTS:
+        config = load_as(component, installation.mount(component, groups))
+        assert config.is_in_pod
+        assert signing.load_verifier(config).keys == {installation.signer.public}
+        keys = read_keys(config, UNUSED[component])
+        assert all(HOST_KEY in keys.pop(name) for name in list(keys) if name.endswith("known_hosts")), component
+        changed = {name for name, content in keys.items() if content != own_keys[name]}
+        assert changed == ({"signing_key"} if component == "backup-databases" else set()), component
+        assert any(name.endswith(_PRUNING) for name in keys) is (component in {"prune", "check"})
+
+        def describe_job(settings: Config, name: str = component) -> list[Any]:
+            return [job for job in configured_jobs(settings, Path()) if job.name.replace("/", "-") == name]
+
+        assert describe_job(config) == describe_job(original)
+        assert config.retention.items() <= original.retention.items()
+        assert (config.all_patches, config.notify.events) == (original.all_patches, ["failure"])
+        assert (config.metrics.push, config.metrics.textfile) == (original.metrics.push, None)
+        assert config.staging != original.staging
+
+
+def test_database_backup_has_exactly_the_vaults_of_its_sources(installation: Installation) -> None:
+    groups = installation.collect()
+    databases, cluster = (
+        load_as(name, installation.mount(name, groups)) for name in ("backup-databases", "backup-cluster")
+    )
+    assert databases.vaults.keys() == {"databases", "offsite", "wal"}
+    assert (databases.volumes, databases.command_sources, databases.cluster.servers) == ([], [], [])
+    assert cluster.vaults.keys() == installation.config.vaults.keys()
+    assert (cluster.volumes, cluster.command_sources) == (
+        installation.config.volumes,
+        installation.config.command_sources,
+    )
+
+
+def test_pods_reach_the_nodes_at_their_internal_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ssh = {**REQUIRED["cluster"]["ssh"], "jump": "root@bastion.example"}
+    installation = Installation(tmp_path, monkeypatch, {**REQUIRED, "cluster": {**REQUIRED["cluster"], "ssh": ssh}})
+    cluster = load_as("backup-cluster", installation.mount("backup-cluster", installation.collect())).cluster
+    assert (cluster.servers, cluster.ssh.user, cluster.ssh.jump) == (
+        [Server(name="server", address="10.0.0.2")],
+        "root",
+        None,
+    )
+    assert cluster.ssh.known_hosts
+    assert cluster.ssh.known_hosts.read_text() == f"10.0.0.2 {HOST_KEY}\n10.0.0.3 {HOST_KEY}\n"
+
+
+def test_secrets_from_variables_and_commands_become_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PASSPHRASE", "from a variable")
+    vaults = {
+        "cluster": vault("cluster", passphrase={"env": "PASSPHRASE"}),
+        "databases": vault("databases", passphrase={"command": ["echo", "from a command"]}),
+    }
+    installation = Installation(tmp_path, monkeypatch, {**REQUIRED, "vaults": vaults})
+    config = load_as("verify", installation.mount("verify", installation.collect()))
+    files = [settings.passphrase.file for settings in config.vaults.values()]
+    assert [file and file.read_text() for file in files] == ["from a variable\n", "from a command\n"]
+
+
+@pytest.mark.parametrize(("values_of", "watchdog"), [("", "adopted"), ("restore-1", "edited")])
+def test_adoption_overrides_only_values_from_before_the_restore(
+    installation: Installation, values_of: str, watchdog: str
+) -> None:
+    update_config(installation.file, {("cluster", "restored_by"): "restore-1", ("drills", "watchdog"): "adopted"})
+    values = {**EVERY_OPTION, "drills": {**EVERY_OPTION["drills"], "watchdog": "edited"}}
+    values["cluster"] = {**EVERY_OPTION["cluster"], "restored_by": values_of}
+    config = load_as("drills", installation.mount("drills", installation.collect("restore-1"), render(values)))
+    assert (config.cluster.restored_by, config.drills.watchdog) == ("restore-1", watchdog)
+    assert config.cluster.servers == [Server(name="server", address="10.0.0.2")]
+
+
+def test_unreadable_setup_names_the_remedy(installation: Installation) -> None:
+    file = installation.mount("verify", installation.collect())
+    (file.parent / KEYS_DIRECTORY / SETUP_KEY).write_text("{}")
+    with pytest.raises(ConfigurationError, match=SETUP_KEY) as caught:
+        load_as("verify", file)
+    assert "helm upgrade" in caught.value.hint
+
+
+def test_no_secret_is_collected_without_an_export(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(installation.directory / "blank"))
+    with pytest.raises(PreflightFailed, match="exported escrow bundle"):
+        installation.collect()
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ("nothing", ""),
+        ("the chart's settings", ""),
+        ("the values", "another drkit.yaml"),
+        ("a Secret", "older than vaults.cluster.passphrase"),
+        ("a key before the Secrets", "older than vaults.cluster.passphrase"),
+        ("the record", "no escrow"),
+    ],
+)
+def test_deployment_knows_whether_the_bundle_is_current(installation: Installation, change: str, problem: str) -> None:
+    if change == "a key before the Secrets":
+        (installation.directory / "cluster.passphrase").write_text("rotated")
+    groups, values = installation.collect(), dict(EVERY_OPTION)
+    match change:
+        case "the chart's settings":
+            values["kubernetes"] = REQUIRED["kubernetes"]
+        case "the values":
+            values["fingerprints"] = "content"
+        case "a Secret":
+            groups["cluster"]["vaults.cluster.passphrase"] = b"edited"
+        case "the record":
+            del groups["service"]["escrow.json"]
+    file = installation.mount("service", groups, render(values))
+    with as_component("service"):
+        messages = [finding.message for finding in check_escrow_facts(read_escrow_facts(load_config(file), file))]
+    assert [problem in message for message in messages] == ([True] if problem else []), messages

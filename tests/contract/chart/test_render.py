@@ -1,0 +1,203 @@
+"""What Helm makes of the chart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate  # type: ignore[import-untyped]  # it has annotations, and no py.typed
+import pytest
+import yaml
+
+from drkit import __version__
+from drkit.common.config.job_sections import ScheduleConfig
+from drkit.common.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
+from drkit.common.config.model import Config
+from drkit.service.in_cluster.published_escrow import ESCROW_KEY
+from drkit.service.schedule.jobs import configured_jobs
+from drkit.setup.config_file import render_config
+from drkit_lab.packages import HELM_VERSION
+from tests.support.chart import (
+    CHART,
+    COMPONENTS,
+    EVERY_OPTION,
+    HELM_3,
+    REQUIRED,
+    SECRETS,
+    Installation,
+    Values,
+    render,
+    run_helm,
+    users_cache,
+    vault,
+)
+from tests.support.kube.api_server import NAMESPACES, memory_api
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.unit.cli.test_config_file import REFERENCE
+from tools import chart
+
+HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])
+_JOBS = ("prune", "verify", "verify_deep", "harden", "reap", "check", "notify", "drills")
+_SECTIONS = ("databases", "volumes", "patches", "failover", "health", "targets")
+VARIANTS: dict[str, Values] = {
+    "defaults": REQUIRED,
+    "every option": EVERY_OPTION,
+    "short forms": {**REQUIRED, "schedule": {job: f"{minute} 1 * * *" for minute, job in enumerate(_JOBS)}},
+    "long forms": {**REQUIRED, "schedule": {job: {"cron": "7 1 * * *", "limit": 60} for job in _JOBS}},
+    "nulls": {
+        **REQUIRED,
+        **dict.fromkeys(_SECTIONS),
+        "cluster": {**REQUIRED["cluster"], "ssh": {"key": "root.key", "port": None}},
+        "vaults": {**REQUIRED["vaults"], "databases": vault("databases", schedule=None)},
+        "schedule": dict.fromkeys((*_JOBS, "rehearsal")),
+        "drills": {"watchdog": None},
+        "metrics": {"push": None},
+        "kubernetes": {"namespace": "drkit", "storage_class": None},
+    },
+}
+
+
+def test_generated_files_are_current() -> None:
+    """Run ``make chart`` if they are not."""
+    with users_cache():
+        generated = chart.model_files() | chart.example_files()
+    for name, text in generated.items():
+        assert (CHART / name).read_text() == text, name
+    description = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert description["version"] == description["appVersion"] == __version__
+
+
+@HELMS
+def test_lint_passes(version: str) -> None:
+    result = run_helm("lint", "--strict", values=EVERY_OPTION, version=version)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_sample_sets_every_option_and_starts_every_component() -> None:
+    settings = EVERY_OPTION["kubernetes"]
+    assert [
+        key for key, default in KubernetesConfig().model_dump().items() if settings.get(key, default) == default
+    ] == []
+    assert {*_JOBS, "rehearsal"} == ScheduleConfig.model_fields.keys() - {"external", "time_zone", "limit"}
+    assert render().pods.keys() == set(COMPONENTS)
+
+
+@pytest.mark.parametrize("variant", ["every option", "nulls"])
+def test_objects_match_the_kubernetes_schemas(variant: str) -> None:
+    objects = render(VARIANTS[variant]).objects
+    names = [(obj["kind"], obj["metadata"].get("namespace"), obj["metadata"]["name"]) for obj in objects]
+    assert len(set(names)) == len(names)
+    for obj in objects:
+        kubernetes_validate.validate(obj, "1.34", strict=True)
+
+
+@pytest.mark.slow
+def test_helm_3_renders_the_same_objects() -> None:
+    assert render(EVERY_OPTION, HELM_3).objects == render().objects
+
+
+@pytest.mark.parametrize(
+    ("variant", "version"),
+    [*((variant, HELM_VERSION) for variant in VARIANTS), pytest.param("nulls", HELM_3, marks=pytest.mark.slow)],
+)
+def test_values_keep_their_meaning_and_the_cronjobs_are_drkits_jobs(variant: str, version: str) -> None:
+    """Helm removes some nulls, and reads all numbers as floats."""
+    release, config = render(VARIANTS[variant], version), Config.model_validate(VARIANTS[variant])
+    assert Config.model_validate_json(release.of_kind("ConfigMap")["service"]["data"]["drkit.yaml"]) == config
+
+    cronjobs = {name: cronjob["spec"] for name, cronjob in release.of_kind("CronJob").items()}
+    assert cronjobs.pop("drills-away", {}).get("suspend", False) is ("drills" in cronjobs)
+    assert {
+        name: (spec["schedule"], spec["timeZone"], release.pods[name]["spec"]["containers"][0]["args"])
+        for name, spec in cronjobs.items()
+    } == {
+        job.name.replace("/", "-"): (job.times.cron, job.times.zone, ["kubernetes", "job", job.name])
+        for job in configured_jobs(config, Path())
+        if job.is_cronjob
+    }
+    assert {(spec["concurrencyPolicy"], spec.get("suspend")) for spec in cronjobs.values()} == {("Forbid", None)}
+
+
+def test_only_a_killed_pod_is_repeated_and_never_a_drill() -> None:
+    for name, cronjob in render().of_kind("CronJob").items():
+        job = cronjob["spec"]["jobTemplate"]["spec"]
+        assert job["backoffLimit"] == (0 if name.startswith("drills") else 1)
+        assert job["template"]["spec"]["restartPolicy"] == "Never"
+        assert job["template"]["spec"]["terminationGracePeriodSeconds"] > 120
+        (rule,) = job["podFailurePolicy"]["rules"]
+        assert rule == {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [130, 137, 143]}}
+        assert ("startingDeadlineSeconds" in cronjob["spec"]) is (name == "drills")
+
+
+def test_settings_reach_the_objects() -> None:
+    release, settings = render(), EVERY_OPTION["kubernetes"]
+    claim = release.of_kind("PersistentVolumeClaim")["state"]
+    assert (claim["metadata"]["name"], claim["metadata"]["annotations"]["helm.sh/resource-policy"]) == (
+        STATE_CLAIM,
+        "keep",
+    )
+    assert (claim["spec"]["storageClassName"], claim["spec"]["resources"]["requests"]["storage"]) == ("fast", "3Gi")
+    for component, pod in release.pods.items():
+        (container,) = pod["spec"]["containers"]
+        assert (container["image"], container["imagePullPolicy"]) == (settings["image"], "IfNotPresent")
+        assert container["resources"]["limits"] == {"memory": "2Gi"}
+        variables = {variable["name"]: variable["value"] for variable in container["env"]}
+        assert variables.items() >= {"DRKIT_COMPONENT": component, **settings["env"]}.items()
+        assert pod["spec"]["imagePullSecrets"] == [{"name": "registry"}]
+        assert {"name": "tmp", "emptyDir": {"sizeLimit": "50Gi"}} in pod["spec"]["volumes"]
+        assert all(name.startswith("keys-") for name in release.secrets(component))
+    assert render(REQUIRED).pods["service"]["spec"]["containers"][0]["imagePullPolicy"] == "Never"
+
+
+def test_changed_values_replace_the_deployments_pod() -> None:
+    annotations = (render(values).pods["service"]["metadata"]["annotations"] for values in VARIANTS.values())
+    assert len({annotation["checksum/config"] for annotation in annotations}) == len(VARIANTS)
+
+
+def test_what_init_writes_is_accepted() -> None:
+    written = yaml.safe_load(render_config(REFERENCE))
+    assert "backup-cluster" in render(written | {key: REQUIRED[key] for key in ("notify", "escrow", "kubernetes")}).pods
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"vault": {}}, "'vault' not allowed"),
+        ({"kubernetes": {"storge": "1Gi"}}, "'storge' not allowed"),
+        ({"notify": {"ping": {"backup": "https://hc-ping.com/secret"}}}, "/notify/ping/backup"),
+        ({"notify": {}}, "dead man's switch"),
+        ({"notify": {"ping": {"prune": {"file": "url"}}}}, "dead man's switch"),
+        ({"escrow": {"recipients": []}}, "exported escrow bundle"),
+        ({"vaults": {"cluster": vault("cluster", url="/srv/vault")}}, "vaults.cluster.url: a directory"),
+        ({"schedule": {"rehearsal": "0 1 * * *"}}, "name a target"),
+        ({"schedule": {"rehearsal": {"cron": "0 1 * * *"}}}, "name a target"),
+        ({"drills": {"watchdog": "local"}}, "local watchdog"),
+    ],
+)
+def test_unusable_values_are_refused(change: dict[str, Any], message: str) -> None:
+    result = run_helm("template", values={**REQUIRED, **change})
+    assert result.returncode
+    assert message in result.stderr
+
+
+def test_chart_without_values_names_the_first_step() -> None:
+    assert "the values are your drkit.yaml; run: drkit init" in run_helm("template", values={}).stderr
+
+
+def test_installation_requires_the_secret_that_records_an_export(tmp_path: Path) -> None:
+    with memory_api() as api:
+        api.resources.append(SECRETS)
+        api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}})
+        arguments = ("template", "--dry-run=server", "-n=drkit", f"--kubeconfig={kubeconfig(tmp_path, api.url)}")
+        assert "Secret drkit/drkit-service records no export" in run_helm(*arguments, values=REQUIRED).stderr
+        metadata = {"name": "drkit-service", "namespace": "drkit"}
+        api.add(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {ESCROW_KEY: "e30="}})
+        assert "records no export" not in run_helm(*arguments, values=REQUIRED).stderr
+
+
+def test_no_secret_is_rendered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Installation(tmp_path, monkeypatch)
+    monkeypatch.chdir(tmp_path)
+    result = run_helm("template", values=EVERY_OPTION)
+    assert "kind: Deployment" in result.stdout
+    assert [text for text in ("secret of", "PRIVATE KEY", "kind: Secret") if text in result.stdout] == []
