@@ -160,7 +160,7 @@ tests:
           - exp_labels: {cluster: docfast, job_name: verify-deep, kind: verify-deep, severity: critical}
             exp_annotations:
               summary: "docfast: the job verify-deep did not run when it was due"
-              description: "The scheduler is not running, or its machine was off."
+              description: "The scheduler is not running, its machine was off, or the pod of the CronJob has not started."
               runbook: runbooks/alerts/jobs-not-running.md
 
   - name: scheduler metrics are stale only after the next job should have ended
@@ -196,33 +196,6 @@ tests:
             exp_annotations:
               summary: "docfast: drkit's metrics are 14h 0m 0s old"
               description: "Metrics are no longer being collected, so the other drkit alerts are unreliable."
-              runbook: runbooks/alerts/jobs-not-running.md
-
-  - name: running CronJob pods do not count as missed jobs
-    interval: 5m
-    input_series:
-      - {series: 'drkit_collected_timestamp_seconds{cluster="docfast",vault="databases"}', values: "0x71 21600x71"}
-      - {series: 'drkit_collected_timestamp_seconds{cluster="docfast",vault="cluster"}', values: "0x200"}
-      - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",part="everything-drkit",job_name="backup",kind="backup"}', values: "18000x200"}
-      - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",part="databases-postgres",level="restored"}', values: "0x200"}
-    alert_rule_test:
-      - {eval_time: 7h, alertname: DrkitJobMissed, exp_alerts: []}
-      - {eval_time: 7h, alertname: DrkitMetricsStale, exp_alerts: []}
-      - {eval_time: 7h, alertname: DrkitPodMissed, exp_alerts: []}
-
-  - name: a pod that never starts alerts after a day
-    interval: 5m
-    input_series:
-      - {series: 'drkit_job_next_due_timestamp_seconds{cluster="docfast",part="everything-drkit",job_name="prune",kind="prune"}', values: "18000x400"}
-    alert_rule_test:
-      - {eval_time: 28h, alertname: DrkitPodMissed, exp_alerts: []}
-      - eval_time: 31h
-        alertname: DrkitPodMissed
-        exp_alerts:
-          - exp_labels: {cluster: docfast, part: everything-drkit, job_name: prune, kind: prune, severity: critical}
-            exp_annotations:
-              summary: "docfast: no pod of the job prune finished within a day of its scheduled time"
-              description: "The pod is hung or waiting for its volume or node, or the CronJob is suspended or deleted."
               runbook: runbooks/alerts/jobs-not-running.md
 
   - name: a backup dated in the future alerts

@@ -1,7 +1,7 @@
 # Prometheus alerts for drkit's metrics. Add this file to `rule_files`. Each alert links to a page in runbooks/.
 #
 # Metrics are collected every few minutes at most, so `for` spans two collections. `drkit schedule` (`metrics:` in
-# drkit.yaml) publishes only after each job. CronJob pods push with the label `part`, or `vault` for vault metrics.
+# drkit.yaml) publishes only after each job. The Helm chart's Deployment can also be scraped.
 # Source metrics are absent while a vault is locked; `last_over_time(...[3h])` covers that gap.
 groups:
   - name: drkit
@@ -139,23 +139,13 @@ groups:
       - alert: DrkitJobMissed
         # Compare with the collection time, not time(): the scheduler publishes nothing while a long job runs.
         expr: >-
-          max by (cluster) (drkit_collected_timestamp_seconds{vault=""})
-          - on (cluster) group_right () drkit_job_next_due_timestamp_seconds{part=""} > 1800
+          max by (cluster) (drkit_collected_timestamp_seconds)
+          - on (cluster) group_right () drkit_job_next_due_timestamp_seconds > 1800
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cluster }}: the job {{ $labels.job_name }} did not run when it was due"
-          description: "The scheduler is not running, or its machine was off."
-          runbook: runbooks/alerts/jobs-not-running.md
-
-      - alert: DrkitPodMissed
-        # A pod pushes when it ends and may retry for hours. This is the only sign of a pod that never starts.
-        expr: time() - drkit_job_next_due_timestamp_seconds{part!=""} > 86400
-        for: 15m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.cluster }}: no pod of the job {{ $labels.job_name }} finished within a day of its scheduled time"
-          description: "The pod is hung or waiting for its volume or node, or the CronJob is suspended or deleted."
+          description: "The scheduler is not running, its machine was off, or the pod of the CronJob has not started."
           runbook: runbooks/alerts/jobs-not-running.md
 
       - alert: DrkitTimestampInFuture

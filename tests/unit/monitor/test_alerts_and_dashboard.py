@@ -19,7 +19,6 @@ from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
 from drkit.service.monitor.gauges import build_samples
-from drkit.service.monitor.prometheus import LABELS
 from tests.support import ROOT
 from tests.support.prometheus import program
 from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages
@@ -107,11 +106,7 @@ def test_queries_use_existing_metrics_and_labels(origin: str, query: str) -> Non
     assert named
     for name, matchers in named:
         assert name in GAUGES, origin
-        assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {
-            "cluster",
-            *LABELS,
-            *GAUGES[name],
-        }, origin
+        assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {"cluster", *GAUGES[name]}, origin
 
 
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
