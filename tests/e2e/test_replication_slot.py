@@ -12,14 +12,18 @@ from datetime import UTC, datetime
 import pytest
 
 from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
+from drkit.sources.postgres.wal.drop_slots import drop_slots
 from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
 from drkit.vault.borg import open_vaults
+from drkit_lab.ports import free_port
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.archived_server import Shop, shop
+from tests.support.schedule.schedulers import running_scheduler, stop_scheduler
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -52,6 +56,49 @@ def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
     with pytest.raises(PreflightFailed, match="max_slot_wal_keep_size"):
         archive_now(shop.archive, shop.stream)
     assert shop.sql("select count(*) from pg_replication_slots") == 0
+
+
+def test_scheduler_drops_the_slot_when_archiving_is_turned_off(shop: Shop) -> None:
+    archive_now(shop.archive, shop.stream)
+    drop_slots(shop.archive.config, PlainReporter(), everything=False)  # as an earlier start of the scheduler did
+    assert shop.sql("select pg_create_physical_replication_slot('standby')", _SLOTS) == 2
+    shop.site.config.write_text(shop.site.config.read_text().replace(", continuous: true", ""))
+    with running_scheduler(shop.site) as scheduler:
+        until(lambda: shop.sql(_SLOTS) == 1, every=0.1)
+        stop_scheduler(scheduler)
+    assert shop.sql("select slot_name from pg_replication_slots") == "standby"
+
+
+def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
+    shop: Shop, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archive_now(shop.archive, shop.stream)
+    drop_slots(shop.archive.config, PlainReporter(), everything=False)
+    without, dsn = shop.archive.config.model_copy(update={"databases": []}), shop.site.path / "from-0.dsn"
+    dsn.write_text(replace(shop.server, port=free_port()).address("shop"))
+    drop_slots(without, PlainReporter(), everything=False)
+    assert "cannot drop the replication slot" in capsys.readouterr().err
+    dsn.write_text(shop.server.address("shop"))
+    drop_slots(without, PlainReporter(), everything=False)
+    assert shop.sql(_SLOTS) == 0
+
+
+def test_slot_that_is_not_found_is_not_reported_as_dropped(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
+    """In a pod, the key of a removed entry passes to the next entry, and so leads to another server."""
+    archive_now(shop.archive, shop.stream)
+    drop_slots(shop.archive.config, PlainReporter(), everything=False)
+    (shop.site.path / "from-0.dsn").write_text(shop.site.postgres.address("postgres"))
+    drop_slots(shop.archive.config.model_copy(update={"databases": []}), PlainReporter(), everything=False)
+    output = capsys.readouterr().err
+    assert "dropped the replication slot" not in output
+    assert "pg_drop_replication_slot" in output
+
+
+def test_uninstalling_drops_the_slot_even_if_the_vault_is_lost(shop: Shop) -> None:
+    archive_now(shop.archive, shop.stream)
+    for _ in range(2):
+        drop_slots(shop.archive.config, PlainReporter(), everything=True)
+        assert shop.sql(_SLOTS) == 0
 
 
 def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, RetentionPolicy, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.sources.kinds import expected_sources_if_any
-from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point, superseded_points
 from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import (
     ExpectedSources,
@@ -244,3 +244,17 @@ def test_first_backups_of_a_restored_cluster_do_not_displace_the_last_of_the_old
     ]
     kept = points_to_keep(points, RetentionPolicy(daily=1, weekly=0), points[0].sources[0].vault)
     assert [kept.get(point.id) for point in points] == ["daily 1", reason, None]
+
+
+@pytest.mark.parametrize(
+    ("main", "delegated", "superseded"),
+    [(("", "a"), ("", "a"), [0, 2]), (("",), ("", "z"), []), ((), ("", "a"), []), (("a",), ("", "z"), [1])],
+)
+def test_only_the_main_key_declares_a_cluster_superseded(
+    main: tuple[str, ...], delegated: tuple[str, ...], superseded: list[int]
+) -> None:
+    points = [
+        Point(descriptor().summarize().replace(restored_by=restore, delegated=number >= len(main)), {})
+        for number, restore in enumerate(main + delegated)
+    ]
+    assert superseded_points(points) == [points[number] for number in superseded]
