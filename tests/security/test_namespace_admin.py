@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 import pytest
 import yaml
-from drkit.service.cronjobs.kustomize import render_tree, write_tree
 
 from drkit.cluster.kube import access_review
 from drkit.cluster.kube.access_review import ApiPermission
@@ -20,10 +18,12 @@ from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
 from drkit.common.config.loader import load_config
+from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
+from drkit.setup.chart.chart_values import add_chart_settings
 from drkit.setup.checks import cluster_checks
 from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import suspend
@@ -31,12 +31,12 @@ from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_claims
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import descriptor, signing
-from drkit_lab.packages import ensure_kubernetes
 from tests.support.builders import NOON
+from tests.support.chart import REQUIRED, render
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution, LocalPod
-from tests.support.schedule import cronjobs_tree
+from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import Site
 from tests.support.vault.engines import run_backup
 from tests.unit.cluster import test_cnpg, test_volume_claims
@@ -45,63 +45,36 @@ TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
 DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namespace in TENANTS]
 
 
-@pytest.mark.parametrize("count", [1, 3])
-def test_database_namespaces_get_only_roles(count: int) -> None:
+def configure(**settings: Any) -> Config:
+    return Config.model_validate({**REQUIRED, "databases": [{"cnpg": "postgres/main-db"}], **settings})
+
+
+def test_database_namespaces_get_only_roles() -> None:
     """No Secret, pod, ServiceAccount or state of drkit is within the attacker's reach."""
-    tree = render_tree(cronjobs_tree.config(databases=DATABASES[:count]), "x")
-    assert {secret.namespace for secret in tree.secrets} == {"drkit"}
-    kinds = {item["kind"] for _, item in cronjobs_tree.objects(tree) if item["metadata"]["namespace"] in TENANTS}
-    assert kinds == {"Role", "RoleBinding"}
+    objects = render({**REQUIRED, "databases": DATABASES}).objects
+    found = {(obj["metadata"].get("namespace"), obj["kind"]) for obj in objects}
+    assert {entry for entry in found if entry[0] not in {None, "drkit", "kube-system"}} == {
+        (namespace, kind) for namespace in TENANTS for kind in ("Role", "RoleBinding")
+    }
+    assert {subject["namespace"] for obj in objects for subject in obj.get("subjects", ())} == {"drkit"}
 
 
-def test_jobs_cannot_be_configured_into_a_database_namespace() -> None:
+def test_jobs_cannot_be_configured_into_a_database_namespace(tmp_path: Path) -> None:
     """That would hand the attacker the credentials of every job."""
-    with pytest.raises(ConfigurationError, match=r"cronjobs\.namespace"):
-        render_tree(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x")
-
-
-@pytest.mark.slow
-def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
-    """After kustomize, jobs that share drkit's namespace have their own account, Secret, configuration and claim."""
-    tree = render_tree(cronjobs_tree.config(databases=DATABASES), "x")
-    write_tree(tree, tmp_path)
-    kubectl = ensure_kubernetes()["kubectl"]
-    built = list(yaml.safe_load_all(subprocess.check_output([kubectl, "kustomize", tmp_path / "overlays/x"])))
-    by_name = {(item["kind"], item["metadata"]["name"]): item for item in built}
-    for job, namespace in zip(tree.jobs, TENANTS, strict=False):
-        assert len(job.name) <= 52
-        pod = cronjobs_tree.cronjob_pod_spec(by_name["CronJob", job.name])
-        volumes = {volume["name"]: volume for volume in pod["volumes"]}
-        assert volumes["secrets"]["secret"]["secretName"] == job.name
-        assert volumes["state"]["persistentVolumeClaim"]["claimName"] == job.name
-        assert namespace in str(by_name["ConfigMap", volumes["config"]["configMap"]["name"]]["data"])
-        account = {"kind": "ServiceAccount", "name": pod["serviceAccountName"], "namespace": "drkit"}
-        bindings = [item for item in built if account in item.get("subjects", ())]
-        assert {binding["metadata"]["namespace"] for binding in bindings} == {namespace}
-        assert all(("Role", binding["roleRef"]["name"]) in by_name for binding in bindings)
-
-
-def test_render_reports_shared_credentials(site: Site) -> None:
-    """Vaults that share credentials get a warning, and the reference configurations get none."""
-    config = cronjobs_tree.config_document()
-    config["vaults"]["databases"] |= {key: config["vaults"]["cluster"][key] for key in ("passphrase", "ssh")}
-    site.config.write_text(json.dumps(config))
-    warnings = str(site.run("cronjobs", "render", "--json").json()["warnings"])
-    assert "share the same passphrase" in warnings
-    assert "share the same SSH key" in warnings
-    for name in cronjobs_tree.OVERLAYS:
-        file = str(cronjobs_tree.COMMITTED / f"{name}.drkit.yaml")
-        assert "share" not in str(site.run("cronjobs", "render", "--json", "--config", file).json()["warnings"])
+    file = tmp_path / "drkit.yaml"
+    file.write_text(json.dumps({**REQUIRED, "databases": DATABASES, "kubernetes": {"namespace": "shop"}}))
+    with memory_api() as api:
+        kubeconfig(tmp_path, api.url)
+        with pytest.raises(ConfigurationError, match=r"kubernetes\.namespace"):
+            list(add_chart_settings(file))
 
 
 def test_database_job_key_signs_databases_only(site: Site, small_database: str) -> None:
-    """The database job's key seals real backups, but neither cluster objects nor verification records."""
-    keys = render_tree(cronjobs_tree.config(), "x").secrets[0].keys
-    assert [key for key in keys if "signing" in key] == ["databases-signing.key"]
+    """The database job's key seals real backups and WAL, but neither cluster objects nor any other record."""
     site.write({"shop": small_database})
     site.run("backup")
-    site.run("keys", "delegate", "--to", "job.key")
-    site.run("keys", "delegate", "--to", "signing.key", expect=2)
+    owner = signing.load_or_create_signer(load_config(site.config), may_create=False)
+    (site.path / "job.key").write_text(owner.delegate(database_kinds()))
     (site.path / "job.yaml").write_text(site.config.read_text() + "signing_key: {file: job.key}\n")
     point = site.run("backup", "--json", "--config", "job.yaml").json()["point"]["id"]
     site.run("verify", point)
@@ -136,18 +109,24 @@ def test_database_job_key_signs_databases_only(site: Site, small_database: str) 
     record = descriptor.encode_verification(point, descriptor.Verification(at=NOON, level="restored"), stolen)
     with pytest.raises(WrongKey, match="databases only"):
         descriptor.decode_verification(point, record, verifier)
+    wal = signing.encode_record("wal", {"a": 1}, stolen)
+    assert signing.decode_record("wal", wal, verifier) == {"a": 1}
+    for other in set(get_args(signing.RecordKind)) - {"wal"}:
+        for comment in (signing.encode_record(other, {}, stolen), wal.replace("drkit1-wal", f"drkit1-{other}")):
+            with pytest.raises(WrongKey, match="databases only"):
+                signing.decode_record(other, comment, verifier)
+    with pytest.raises(WrongKey, match="cannot delegate"):
+        stolen.delegate(database_kinds())
 
 
 def test_delegation_cannot_be_forged(tmp_path: Path) -> None:
     """A delegation counts only if a pinned key signed it."""
     owner, attacker = (
-        signing.load_or_create_signer(cronjobs_tree.config(signing_key=Secret(file=tmp_path / name)), may_create=True)
+        signing.load_or_create_signer(configure(signing_key=Secret(file=tmp_path / name)), may_create=True)
         for name in ("owner", "attacker")
     )
     (tmp_path / "job").write_text(attacker.delegate(database_kinds()))
-    forger = signing.load_or_create_signer(
-        cronjobs_tree.config(signing_key=Secret(file=tmp_path / "job")), may_create=False
-    )
+    forger = signing.load_or_create_signer(configure(signing_key=Secret(file=tmp_path / "job")), may_create=False)
     verifier = signing.Verifier(frozenset({owner.public}))
     with pytest.raises(WrongKey):
         verifier.check(b"point", forger.public, forger.sign(b"point"), database_kinds={"database"})
@@ -180,8 +159,7 @@ def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str
         ]
         api.granted = (*access_review.load_permissions(access_review.READ_RBAC_FILE), *scoped, *extra)
         return {
-            check.name: run_check(check)
-            for check in cluster_checks.permission_checks(cronjobs_tree.config(), connect(api.access))
+            check.name: run_check(check) for check in cluster_checks.permission_checks(configure(), connect(api.access))
         }
 
 

@@ -1,0 +1,243 @@
+"""An attacker takes over one pod of the Helm chart, or the worker that it runs on, or reads a restored copy."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.cluster.kube import access_review
+from drkit.cluster.kube.access_review import ApiPermission
+from drkit.cluster.kube.api import DRKIT_LABELS, Object, Resource
+from drkit.cluster.kube.client import connect
+from drkit.common.check_runner import run_check
+from drkit.common.config.model import Config
+from drkit.setup.chart.chart_secrets import GROUPS
+from drkit.setup.checks.cluster_checks import permission_checks
+from drkit.sources.objects.restore import suspend_workloads
+from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
+from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
+from tests.support.chart import COMPONENTS, EVERY_OPTION, REQUIRED, USER, Installation, Values, render
+from tests.support.kube.api_permissions import covers
+from tests.support.kube.api_server import NAMESPACES, memory_api, resource
+from tests.unit.cluster.test_rbac import PROXIES
+
+OWN = EVERY_OPTION["kubernetes"]["namespace"]
+DATABASE_NAMESPACES = ("postgres", "tenant", "found")
+ALL = set(COMPONENTS)
+WITHOUT_API = {"verify", "verify-deep", "prune"}
+DRILLS = {"drills", "drills-away"}
+WITH_DATABASES = ALL - WITHOUT_API - {"rehearsal"}
+WITH_FAULTS = DRILLS | {"check", "uninstall"}
+
+
+def test_pods_meet_the_restricted_pod_security_standard() -> None:
+    for component, pod in render().pods.items():
+        spec = pod["spec"]
+        required = {"runAsNonRoot": True, "runAsUser": USER, "seccompProfile": {"type": "RuntimeDefault"}}
+        assert spec["securityContext"].items() >= required.items()
+        assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers"} & spec.keys()
+        kinds = {kind for volume in spec["volumes"] for kind in volume} - {"name"}
+        assert kinds <= {"configMap", "projected", "persistentVolumeClaim", "emptyDir"}
+        (container,) = spec["containers"]
+        assert container["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        }
+        assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+        assert container["resources"]["limits"]["memory"]
+        assert not any("hostPort" in port for port in container.get("ports", ()))
+        assert spec["automountServiceAccountToken"] is (component not in WITHOUT_API)
+
+
+def test_only_the_pod_for_moved_drills_can_run_on_a_worker() -> None:
+    for component, pod in render().pods.items():
+        spec, is_away = pod["spec"], component == "drills-away"
+        assert spec.get("nodeSelector") == (None if is_away else {"node-role.kubernetes.io/control-plane": "true"})
+        assert any("persistentVolumeClaim" in volume for volume in spec["volumes"]) is not is_away
+        affinity = spec["affinity"]["podAntiAffinity" if is_away else "podAffinity"]
+        (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]
+        assert (term["labelSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()) is not is_away
+        assert {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"} in spec["tolerations"]
+
+
+def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
+    vaults, api, configured, web, ssh = {53, 22, 23}, {443, 6443}, {6432, 9091}, {80, 443, 8443}, {2222}
+    expected = dict.fromkeys(COMPONENTS, vaults | api | configured | web | ssh)
+    expected["service"] = expected["service"] | {25, 465, 587}
+    expected |= {"backup-databases": vaults | api | configured, "prune": vaults | web}
+    expected |= {"verify": vaults, "verify-deep": vaults}
+    release, ports = render(), {}
+    for component, policy in release.of_kind("NetworkPolicy").items():
+        spec = policy["spec"]
+        selector = spec["podSelector"]["matchLabels"].items()
+        assert [name for name, pod in release.pods.items() if selector <= pod["metadata"]["labels"].items()] == [
+            component
+        ]
+        assert spec["policyTypes"] == ["Ingress", "Egress"]
+        assert all(rule["ports"] for rule in spec["egress"])  # an empty list would allow all
+        ports[component] = {port["port"] for rule in spec["egress"] for port in rule["ports"]}
+        monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "prometheus"}}}
+        scrapes = [{"from": [monitoring], "ports": [{"port": 9090}]}]
+        assert spec.get("ingress") == (scrapes if component == "service" else None)
+    assert ports == expected
+
+
+KEY_HOLDERS = {
+    "databases.passphrase": ALL,
+    "databases.key": ALL,
+    "borg.key": ALL,
+    "offsite.passphrase": ALL,
+    "offsite.key": ALL,
+    "billing.dsn": ALL,
+    **dict.fromkeys(("cluster.passphrase", "cluster.key", "far.passphrase", "far.key"), ALL - {"backup-databases"}),
+    "signing.key": ALL - {"backup-databases", "prune"},
+    **dict.fromkeys(("root.key", "read.token"), ALL - WITHOUT_API - {"backup-databases"}),
+    "write.token": WITH_FAULTS | {"service", "rehearsal"},
+    **{f"{name}.prune-key": {"prune", "check"} for name in EVERY_OPTION["vaults"]},
+    "box.prune-token": {"prune", "check"},
+    **{name: {"service", "check"} for name in ("box.token", "notify.url", "ping.url")},
+    "kubeconfig": set(),
+}
+"""The only pods that mount each of the user's files."""
+
+
+def test_each_key_is_mounted_only_where_it_is_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    installation = Installation(tmp_path, monkeypatch)
+    groups = installation.collect()
+    files = {file.name: file.read_text().strip() for file in tmp_path.iterdir() if file.is_file()}
+    mounted = {
+        component: "".join(key.read_text() for key in installation.mount(component, groups).parent.glob("keys/*"))
+        for component in COMPONENTS
+    }
+    assert {
+        name: {component for component, text in mounted.items() if f"{secret}\n" in text}
+        for name, secret in files.items()
+        if name not in {"drkit.yaml", "known_hosts", "signing.key.pub"}
+    } == KEY_HOLDERS
+
+
+WRITERS = {
+    **{f"create pods/exec in {namespace}": WITH_DATABASES for namespace in DATABASE_NAMESPACES},
+    **{f"create pods/exec in {name}": {"backup-cluster", "check"} for name in ("store", "blog")},
+    **{
+        f"{verb} pods in {name}": {"backup-cluster", "check"}
+        for verb in ("create", "delete")
+        for name in ("blog", "wiki")
+    },
+    **dict.fromkeys(("patch nodes", "delete pods", "create pods/eviction"), WITH_FAULTS),
+    **{f"{verb} leases.coordination.k8s.io in kube-system": WITH_FAULTS | {"service"} for verb in ("create", "patch")},
+    **dict.fromkeys(
+        (
+            "patch deployments.apps in blog",
+            "patch configmaps in blog",
+            "patch services in store",
+            "patch storageclasses.storage.k8s.io",
+            *(f"{verb} networkpolicies.networking.k8s.io in wiki" for verb in ("create", "patch")),
+            *(f"{verb} helmchartconfigs.helm.cattle.io in kube-system" for verb in ("create", "patch")),
+        ),
+        DRILLS | {"service"},
+    ),
+    f"create jobs.batch in {OWN}": {"drills"},
+    f"create pods/exec in {OWN}": {"drills-away"},
+    **{f"delete {kind} in {OWN}": {"uninstall"} for kind in ("deployments.apps", "cronjobs.batch", "jobs.batch")},
+}
+"""Every right to change something, and the only pods that have it."""
+
+
+def test_each_right_to_write_is_granted_only_where_it_is_needed() -> None:
+    writers = defaultdict(set)
+    for component in COMPONENTS:
+        for right in render().permissions(component):
+            if right.verb not in {"get", "list", "watch"}:
+                writers[str(right)].add(component)
+    assert writers == WRITERS
+    patch_roles = (obj for obj in render().objects if obj["metadata"]["name"] == "drkit:patches" and "rules" in obj)
+    assert all(rule["resourceNames"] for role in patch_roles for rule in role["rules"])
+
+
+def test_database_backup_and_vault_jobs_cannot_read_drkits_secrets() -> None:
+    assert not any(render().permissions(component) for component in WITHOUT_API)
+    rights = render().permissions("backup-databases")
+    assert {str(right) for right in rights if right.namespace not in DATABASE_NAMESPACES} == {
+        "list clusters.postgresql.cnpg.io",
+        "list configmaps in kube-system",
+    }
+    assert [str(right) for right in rights if right.resource == "secrets"] == ["get secrets in postgres"]
+
+
+def test_no_pod_may_exec_or_proxy_in_all_namespaces() -> None:
+    for component in COMPONENTS:
+        rights = render().permissions(component)
+        assert [str(right) for right in PROXIES if covers(rights, right)] == [], component
+        assert not covers(rights, ApiPermission("get", "", "pods/exec", "kube-system"))
+
+
+def test_drill_pods_have_all_drill_permissions() -> None:
+    required = [*access_review.load_permissions(access_review.DRILLS_RBAC_FILE)]
+    required += access_review.load_permissions(access_review.READ_RBAC_FILE)
+    required += (replace(right, namespace="tenant") for right in access_review.load_permissions("rbac-databases.yaml"))
+    for component in DRILLS:
+        assert [str(right) for right in required if not covers(render().permissions(component), right)] == []
+
+
+@pytest.mark.parametrize("values", [EVERY_OPTION, {**EVERY_OPTION, "drills": {}}], ids=["drills", "no drills"])
+def test_check_finds_the_charts_roles_sufficient_and_not_excessive(values: Values) -> None:
+    clusters = resource("clusters", "Cluster", "postgresql.cnpg.io")
+    with memory_api() as api:
+        api.resources.append(clusters)
+        api.add(clusters, {"metadata": {"name": "db", "namespace": "found"}})
+        api.add(NAMESPACES, *({"metadata": {"name": name}} for name in (*DATABASE_NAMESPACES, OWN, "blog", "wiki")))
+        api.granted = render(values).permissions("check")
+        findings = [run_check(check) for check in permission_checks(Config.model_validate(values), connect(api.access))]
+    assert [finding.message for finding in findings if finding.severity not in {"ok", "skipped"}] == []
+
+
+def _installed(values: Values) -> list[Object]:
+    """Return what a backup of the cluster has of drkit: no hooks, but the Secrets and the ReplicaSet."""
+    release = render(values)
+    objects = [obj for obj in release.objects if "helm.sh/hook" not in obj["metadata"].get("annotations", {})]
+    metadata: Object = {"namespace": "drkit", "labels": dict(DRKIT_LABELS)}
+    objects += (
+        {"apiVersion": "v1", "kind": "Secret", "metadata": {**metadata, "name": f"drkit-{group}"}} for group in GROUPS
+    )
+    owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "drkit", "controller": True}
+    metadata = {
+        **release.pods["service"]["metadata"],
+        "namespace": "drkit",
+        "name": "drkit-1",
+        "ownerReferences": [owner],
+    }
+    spec = release.of_kind("Deployment")["service"]["spec"]
+    return [*objects, {"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": metadata, "spec": spec}]
+
+
+@pytest.mark.parametrize("schedule", [{"drills": "0 1 * * *"}, {"prune": None}], ids=str)
+def test_rehearsal_has_no_secret_and_no_running_pod_of_drkit(schedule: dict[str, Any]) -> None:
+    """No pod mounts the Secret of a job that is off."""
+    objects = _installed({**REQUIRED, "schedule": schedule})
+    admitted = list(filter(None, map(RehearsalFilter(find_backup_secrets(objects)), objects)))
+    assert [obj["metadata"]["name"] for obj in admitted if obj["kind"] in {"Secret", "Deployment", "ReplicaSet"}] == []
+    assert {obj["spec"]["suspend"] for obj in admitted if obj["kind"] == "CronJob"} == {True}
+
+
+def test_rebuild_suspends_drkit_until_the_data_is_restored() -> None:
+    objects = _installed({**REQUIRED, "schedule": {"drills": "0 1 * * *"}})
+    kinds = {"Cluster", "Pooler", "ConfigMap", *(obj["kind"] for obj in objects)}
+    by_resource: dict[Resource, list[Object]] = {
+        resource(kind.lower(), kind): [obj for obj in objects if obj["kind"] == kind] for kind in kinds
+    }
+    selection = workloads_to_suspend(by_resource, (), ())
+    assert sorted(map(str, selection.workloads)) == sorted(
+        str(obj) for obj in objects if obj["kind"] in {"CronJob", "Deployment"}
+    )
+    assert [obj["metadata"]["name"] for obj in selection.replica_sets] == ["drkit-1"]
+    for workload in selection.workloads:
+        suspended = suspend_workloads.suspend(workload)
+        assert suspended["spec"].get("suspend") or suspended["spec"]["replicas"] == 0
+        resume = suspend_workloads.resume_patch(suspended) or {}
+        assert suspend_workloads.apply_merge_patch(suspended, resume)["spec"] == workload["spec"]
