@@ -79,7 +79,7 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
 
     with sink() as receiver:
         (site.path / "people").write_text(f"json://{receiver.address}/")
-        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}], on: [failure, recovery]}}"
+        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}], events: [failure, recovery]}}"
         site.write(
             {"a": small_database},
             url=borg_server.url("db"),

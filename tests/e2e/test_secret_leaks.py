@@ -246,7 +246,6 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
     detector.run("notify", "--test")
     detector.run("schedule", "show", "--json")
     detector.run("schedule", "unit")
-    detector.run("cronjobs", "render", "--to", "rendered", "--overlay", "mine")
 
 
 def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, user: str) -> None:

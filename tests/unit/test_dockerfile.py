@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import tomllib
 
-from drkit.service.cronjobs.cronjob_objects import USER
-
 from tests.support import ROOT
+from tests.support.chart import USER
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")
 INSTRUCTIONS = re.sub(r"\\\n\s*", "", re.sub(r"(?m)^#.*\n", "", DOCKERFILE)).splitlines()

@@ -17,7 +17,7 @@ OTHER_MEANINGS = {
     ("common/config/model.py", "volumes"): "a key of drkit.yaml",
     ("setup/complete_config.py", "volumes"): "a key of drkit.yaml",
     ("setup/complete_config.py", "command"): "a key of drkit.yaml",
-    ("service/cronjobs/", "volumes"): "a key of drkit.yaml, and a field of a pod",
+    ("common/config/pod_config.py", "volumes"): "a key of drkit.yaml",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster_view.py", "volumes"): "the PersistentVolumes of a cluster",

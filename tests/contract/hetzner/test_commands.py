@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from drkit.service.cronjobs.cronjob_config import pod_config
-from drkit.service.cronjobs.cronjob_objects import egress_rules
-from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
 from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 from typer.testing import CliRunner
 
@@ -33,7 +30,6 @@ from tests.support.hetzner.hetzner_memory import add_storage_box
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-from tests.support.schedule import cronjobs_tree
 
 READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
 TOKENS = {"token": READER, "prune_token": WRITER}
@@ -143,17 +139,6 @@ def test_prune_token_on_the_backup_machine(api: HetznerStandIn, monkeypatch: pyt
     assert "prune_token" in run_check(check).message
     monkeypatch.delenv("WRITER")
     assert "prune_token" not in run_check(check).message
-
-
-def test_only_the_prune_job_gets_the_prune_token() -> None:
-    """No other CronJob's Secret contains a token that can delete snapshots."""
-    vaults = {
-        name: vault | {"storage_box": TOKENS} for name, vault in cronjobs_tree.config_document()["vaults"].items()
-    }
-    pods = cronjobs_tree.config(vaults=vaults)
-    assert [job.kind for job in plan_cronjobs(pods) if "prune_token" in str(pod_config(pods, job))] == ["prune"]
-    (prune,) = (job for job in plan_cronjobs(pods) if job.kind == "prune")
-    assert {"ports": [{"protocol": "TCP", "port": 443}]} in egress_rules(pods, prune, [23])
 
 
 def test_status_and_prune(

@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from drkit.service.cronjobs.cronjob_objects import labels as own_labels
 
-from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.api import DRKIT_LABELS, Resource
 from drkit.cluster.kube.client import connect
 from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
@@ -90,7 +89,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
         cluster.api.add(CONFIG_MAPS, {"metadata": {"name": "settings", "namespace": "docfast"}, "data": {"a": "b"}})
         for name in ("vault-key", "of-the-application"):
             cluster.api.add(SECRETS, {"metadata": {"name": name, "namespace": "docfast"}, "data": {}})
-        marked = {"name": "drkit-databases", "namespace": "docfast", "labels": own_labels("databases")}
+        marked = {"name": "drkit-databases", "namespace": "docfast", "labels": dict(DRKIT_LABELS)}
         cluster.api.add(CRON_JOBS, {"metadata": marked, "spec": job})
         cluster.api.add(ISSUERS, {"metadata": {"name": "letsencrypt", "namespace": "docfast"}, "spec": {"acme": {}}})
         cluster.api.add(INGRESSES, {"metadata": {"name": "docfast", "namespace": "docfast"}, "spec": {"rules": []}})

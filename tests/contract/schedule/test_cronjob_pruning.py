@@ -1,4 +1,4 @@
-"""Backup and prune CronJobs over many nights, each pod with its own state."""
+"""Backup and prune CronJobs over many nights, each pod with its own keys."""
 
 from __future__ import annotations
 
@@ -10,23 +10,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
-from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
-from drkit.service.cronjobs.kustomize import render_tree
 
+from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
 from drkit.common.config.sections import source_names
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import MemoryStream
-from drkit.sources.kinds import database_kinds
 from drkit.vault.points import catalog, signing
+from tests.support.chart import REQUIRED, Installation, as_component
 from tests.support.clocks import ManualClock
-from tests.support.schedule.cronjobs_tree import config
 from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 
 START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
-EVERYTHING, PRUNE = "everything-drkit", "prune-drkit"
+CLUSTER, DATABASES, PRUNE = "backup-cluster", "backup-databases", "prune"
 
 
 @dataclass(frozen=True)
@@ -48,37 +45,26 @@ class SmallSource:
 
 
 class Pods:
-    """The rendered jobs of a cluster. Each pod has its own configuration, state and vault names."""
+    """The chart's jobs. They share the vaults and a state directory."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **overrides: Any) -> None:
+        installation = Installation(directory, monkeypatch, {**REQUIRED, **overrides})
+        groups = installation.collect()
         self.configs: dict[str, Config] = {}
-        for path, text in sorted(render_tree(config(**overrides), "x").files.items()):
-            subdirectory, _, name = path.removeprefix("overlays/x/").partition("/")
-            if name.startswith("drkit"):
-                document = yaml.safe_load(text.replace(SECRETS_DIR, str(directory)))
-                self.configs[subdirectory] = Config.model_validate(document)
+        for job in (CLUSTER, DATABASES, PRUNE):
+            with as_component(job):
+                self.configs[job] = load_config(installation.mount(job, groups))
         self.clock = ManualClock(START_TIME)
-        self._directory = directory
-        self._monkeypatch = monkeypatch
-        self._box: dict[str, MemoryVault] = {}
-        key = signing.load_or_create_signer(self.configs[EVERYTHING], may_create=True)
-        (directory / "databases-signing.key").write_text(key.delegate(database_kinds()))
+        self._box = {name: MemoryVault(name) for name in installation.config.vaults}
 
     def _pod(self, job: str) -> tuple[Config, dict[str, MemoryVault]]:
-        """Switch to a new pod's environment, and return its configuration and vaults."""
-        self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / job))
-        self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{self.clock.now():%d-%H}"))
-        settings, vaults = self.configs[job], {}
-        for name, vault in settings.vaults.items():
-            vaults[name] = self._box.setdefault(vault.url, MemoryVault(vault.url.rpartition("/")[2]))
-            vaults[name].name = name
-        return settings, vaults
+        return self.configs[job], {name: self._box[name] for name in self.configs[job].vaults}
 
     def back_up(self, job: str) -> str:
         """Run a backup job and return the recovery point ID."""
         settings, vaults = self._pod(job)
-        sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
-        for database in settings.databases:
+        sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == CLUSTER else []
+        for database in settings.databases if job == DATABASES else ():
             sources += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
         return run_backup(settings, vaults, sources, self.clock).descriptor.id
 
@@ -100,17 +86,12 @@ class Pods:
         return {point.id: point.complete for point in listing.points}
 
 
-@pytest.mark.parametrize("clusters", [["a/x"], ["a/x", "b/y"]])
-def test_nightly_backup_and_prune_raise_no_false_alarm(
-    clusters: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    databases = [{"cnpg": cluster, "databases": ["blog", "shop"]} for cluster in clusters]
+def test_nightly_backup_and_prune_raise_no_false_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    databases = [{"cnpg": cluster, "databases": ["blog", "shop"]} for cluster in ("a/x", "b/y")]
     pods = Pods(tmp_path, monkeypatch, databases=databases)
-    jobs = [name for name in pods.configs if name.startswith("databases-")]
-    assert len(jobs) == len(clusters)
     pruned: set[str] = set()
     for night in range(12):
-        for job in [*jobs, EVERYTHING]:
+        for job in (DATABASES, CLUSTER):
             pods.back_up(job)
             pods.clock.advance(hours=2)
         pods.clock.set(START_TIME + timedelta(days=night + 1))
@@ -118,20 +99,20 @@ def test_nightly_backup_and_prune_raise_no_false_alarm(
     remaining = pods.points()
     assert all(remaining.values())
     assert pruned
-    assert len(remaining) < 12 * (len(jobs) + 1)
+    assert len(remaining) < 12 * 2
 
 
 def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pods = Pods(tmp_path, monkeypatch, databases=[{"cnpg": "a/x", "databases": ["shop"]}])
-    pods.back_up(EVERYTHING)
+    pods.back_up(CLUSTER)
     pods.prune()
     pods.clock.advance(days=1)
-    stolen = pods.back_up("databases-a")
+    stolen = pods.back_up(DATABASES)
     pods.steal(stolen)
     pods.clock.advance(days=1)
-    pods.back_up("databases-a")
+    pods.back_up(DATABASES)
     for _ in range(2):
         with pytest.raises(VerificationFailed, match=f"recovery point {stolen}: the archive .* is missing"):
             pods.prune()
@@ -139,5 +120,5 @@ def test_point_deleted_between_prunes_blocks_pruning_until_acknowledged(
     for _ in range(3):
         pods.prune()
         pods.clock.advance(hours=6)
-        pods.back_up("databases-a")
+        pods.back_up(DATABASES)
         pods.prune()

@@ -1,1 +1,1 @@
-"""Running schedulers and rendered CronJobs."""
+"""Running schedulers."""

@@ -12,8 +12,9 @@ from typing import Any
 from drkit.common.progress import LogLevel
 from drkit.service.monitor.job_events import BACKUP, JobEvent
 from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import JobStore
-from drkit.service.schedule.job_runner import SchedulerContext, VaultQueue
+from drkit.service.schedule.job_runner import SchedulerContext
 from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
 from tests.support.clocks import ManualClock
 
@@ -82,7 +83,7 @@ class SchedulerHarness:
         return SchedulerContext(
             "shop",
             JobStore("shop", self.log),
-            VaultQueue(),
+            JobQueue("shop"),
             self.clock,
             self.log,
             threading.Event(),

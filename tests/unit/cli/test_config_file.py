@@ -195,8 +195,8 @@ def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     validator, yaml = jsonschema.Draft202012Validator(config_schema()), YAML(typ="safe")
     single = render_config(DiscoveredCluster(name="shop", database="shop"))
     short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
-    shipped = [path.read_text() for path in (ROOT / "cronjobs").rglob("*drkit.yaml")]
-    for text in (render_config(REFERENCE), single + short_forms, *shipped):
+    shipped = (ROOT / "cronjobs/examples/values.yaml").read_text()
+    for text in (render_config(REFERENCE), single + short_forms, shipped):
         validator.validate(yaml.load(text))
     assert not validator.is_valid(yaml.load(single.replace("keep:", "kep:")))
 

@@ -17,7 +17,6 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.service.monitor import prometheus
 from drkit.service.monitor.cluster_status import (
@@ -205,26 +204,6 @@ def test_push_replaces_the_cluster_group(gateway: Sink) -> None:
     [pushed] = gateway.sent
     assert (pushed.method, pushed.path) == ("PUT", "/metrics/job/drkit/cluster/docfast")
     assert parse_metrics(pushed.body) == parse_metrics(prometheus.render_metrics(sample_status()))
-
-
-def test_pod_replaces_only_its_job_and_vault_groups(gateway: Sink) -> None:
-    part = MetricsScope(name="databases-postgres", vaults=["databases"])
-    prometheus.push_metrics(sample_status(), f"http://{gateway.address}", part)
-    cluster = "/metrics/job/drkit/cluster/docfast"
-    pushed = {request.path.removeprefix(cluster): parse_metrics(request.body) for request in gateway.sent}
-    assert pushed.keys() == {"/part/databases-postgres", "/vault/databases"}
-    assert all(request.method == "PUT" for request in gateway.sent)
-    job_metrics, vault_metrics = (
-        {name for name, _ in pushed[group]} for group in ("/part/databases-postgres", "/vault/databases")
-    )
-    assert {"drkit_job_failing", "drkit_drill_outcome"} <= job_metrics
-    assert {"drkit_verification_timestamp_seconds", "drkit_verification_age_limit_seconds"} <= job_metrics, (
-        "a rule compares them"
-    )
-    assert {"drkit_vault_up", "drkit_source_copies", "drkit_collected_timestamp_seconds"} <= vault_metrics
-    assert not {"drkit_status", "drkit_escrow_timestamp_seconds", "drkit_points"} & (job_metrics | vault_metrics)
-    vaults = {dict(labels).get("vault") for _, labels in pushed["/vault/databases"]}
-    assert vaults == {"databases", None}
 
 
 def test_failed_push_or_invalid_gateway_url_is_an_error(gateway: Sink) -> None:

@@ -260,7 +260,7 @@ def test_undelivered_message_is_not_recorded_as_sent(server: Sink, harness: Noti
 
 
 def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
-    harness = NotifierHarness(server, monkeypatch, on=["failure"])
+    harness = NotifierHarness(server, monkeypatch, events=["failure"])
     for change in (JobChange.MISSED, JobChange.FAILURE, JobChange.RECOVERY, JobChange.FAILURE):
         harness.new_notifier()(event(change))
     assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]

@@ -288,12 +288,6 @@ def test_empty_vault_is_reported() -> None:
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full))), AT_RISK) == [
         "vault/databases/empty"
     ]
-    assert (
-        finding_keys(
-            assess_status(make_facts(GOOD_POINT, vaults=(replace(empty, has_pod_repositories=True), full))), AT_RISK
-        )
-        == []
-    )
     idle = JobFacts("backup/databases", "backup", failing=False, succeeded=parse_timestamp("2026-03-01T11:00:00Z"))
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full), jobs=(idle,))), AT_RISK) == [], (
         "its job finds none to back up"

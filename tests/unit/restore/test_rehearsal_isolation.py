@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from drkit.service.cronjobs.cronjob_objects import labels as job_labels
 from ruamel.yaml import YAML
 
+from drkit.cluster.kube.api import DRKIT_LABELS
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.object_steps import NamespaceLabelTransform, SuspendTransform
 from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch
@@ -184,7 +184,7 @@ def test_secrets_of_drkit_jobs_are_excluded() -> None:
     env = [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "key", "key": "a"}}}]
     container = {"name": "drkit", "env": env, "envFrom": [{"secretRef": {"name": "all-of-it"}}]}
     spec = {"jobTemplate": {"spec": {"template": {"spec": {"volumes": volumes, "containers": [container]}}}}}
-    drkit_job = obj("batch/v1", "CronJob", spec, labels=job_labels("databases"))
+    drkit_job = obj("batch/v1", "CronJob", spec, labels=dict(DRKIT_LABELS))
     others = obj("batch/v1", "CronJob", {"jobTemplate": {"spec": {"secretName": "theirs"}}})
     found = find_backup_secrets([drkit_job, others])
     assert found == {("docfast", name) for name in ("mounted", "projected", "key", "all-of-it")}

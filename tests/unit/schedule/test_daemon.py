@@ -268,32 +268,36 @@ with state.exclusive_lock(lock_name("shop"), "drkit schedule run", 0, RuntimeErr
 """
 
 
-def test_job_running_in_another_process_is_not_reported_as_dead(
-    harness: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def _has_queued(harness: SchedulerHarness) -> bool:
+    return any(message.startswith("waiting for job,") for _, message, _ in harness.log.lines)
+
+
+def test_job_running_in_another_process_is_awaited_and_not_reported_as_dead(harness: SchedulerHarness) -> None:
     """This happens when a pod is started manually while the CronJob's pod is running."""
-    monkeypatch.setattr("drkit.service.schedule.job_runner._LOCK_SECONDS", 0.0)
     ready, release = harness.path / "ready", harness.path / "go"
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(JobRunner(job("wait", str(ready), str(release)), harness.shared()).run_now)
-        until(ready.exists)
+    with ThreadPoolExecutor(2) as pool:
         try:
-            assert JobRunner(job("exit", "0"), harness.shared()).run_now().outcome is JobOutcome.DONE
+            first = pool.submit(JobRunner(job("wait", str(ready), str(release)), harness.shared()).run_now)
+            until(ready.exists)
+            second = pool.submit(JobRunner(job("exit", "0"), harness.shared()).run_now)
+            until(lambda: _has_queued(harness))
+            assert not harness.events
         finally:
             release.touch()
-        assert running.result().outcome is JobOutcome.DONE
+        assert first.result().outcome is second.result().outcome is JobOutcome.DONE
     assert harness.changes() == ["success", "success"]
 
 
-def test_manual_run_does_not_report_the_scheduled_run_as_dead(harness: SchedulerHarness) -> None:
+def test_manual_run_waits_for_the_scheduled_run_and_does_not_report_it_as_dead(harness: SchedulerHarness) -> None:
     ready, release = harness.path / "ready", harness.path / "go"
     daemon = harness.daemon(job("wait", str(ready), str(release)))
-    with daemon.running():
+    with ThreadPoolExecutor(1) as pool, daemon.running():
         _set_time(harness, daemon, BEGIN + 2 * HOUR)
         until(ready.exists)
-        assert JobRunner(job("exit", "0"), harness.shared()).run_now().outcome is JobOutcome.DONE
+        manual = pool.submit(JobRunner(job("exit", "0"), harness.shared()).run_now)
+        until(lambda: _has_queued(harness))
         release.touch()
-        until(lambda: len(harness.events) == 2)
+        assert manual.result().outcome is JobOutcome.DONE
     assert harness.changes() == ["success", "success"]
 
 
@@ -382,7 +386,7 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
         )
     assert usage[0] - baseline[0] < 2 * 1024 * 1024
     assert not _children("true")
-    assert [file.name for file in (harness.path / "state/drkit/schedule/shop").iterdir()] == ["job.json"]
+    assert {file.name for file in (harness.path / "state/drkit/schedule/shop").rglob("*")} == {"job.json", "queue"}
 
 
 def _served(daemon: Daemon, shared: SchedulerContext) -> datetime | None:
