@@ -84,12 +84,8 @@ docs: setup ## build the documentation into build/site, and check its links
 chart: setup ## generate the Helm chart's schema, default values and examples again
 	@$(PYTHON_ENV)/python -m tools.chart
 
-ARCH  ?= $(shell kubectl get nodes --output 'jsonpath={.items[0].status.nodeInfo.architecture}' 2>/dev/null)
-DRKIT ?= drkit
-
-push-image: ## build the image for the nodes' architecture, and copy it to them without a registry
-	@tools/engine
-	@bash -o pipefail -c 'tag=$$(tools/image $(ARCH) | tee /dev/stderr | tail -n 1) && docker save "$$tag" | $(DRKIT) kubernetes push-image'
+push-image: ## build the image and copy it to your nodes, without a registry (ARCH=arm64 to choose)
+	@tools/push-image
 
 format: setup ## fix formatting and what ruff can fix safely
 	@$(PYTHON_ENV)/ruff check --fix .

@@ -12,7 +12,7 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config, read_config_text
-from drkit.common.config.sections import Secret
+from drkit.common.config.sections import WAL, Secret
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
@@ -68,6 +68,8 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterato
     site = open_site(file, claim_name=True)
     if site.config.kubernetes:
         require_dead_mans_switch(site.config)
+        if site.config.wal_databases:  # the archiver would create it only after the bundle was exported without its key
+            site.vaults[WAL].create()
     if has_new_sources or _needs_backup(site, reporter):
         report = backup(site, BackupRequest(), lambda _: None, reporter)
         if report.has_failures:

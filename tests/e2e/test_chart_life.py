@@ -57,7 +57,10 @@ def test_life_in_the_cluster(world: World) -> None:
 
     world.write("before the disaster")
     machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    key = machine.read("/media/OTHER_DRIVE/*")
     machine = restore_on_blank_machine(world, machine)
+    machine.write("key", key)
+    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
     world.assert_nothing_is_lost()
     continue_after_the_restore(world, machine)
     uninstall(world, machine)
@@ -75,8 +78,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
     ports = [*read_config(machine)["kubernetes"]["ports"], urlsplit(world.api.endpoint).port]
     endpoints = dict.fromkeys(("HCLOUD_ENDPOINT", "HETZNER_ENDPOINT"), world.api.endpoint)
     edit(machine, {("kubernetes", "env"): endpoints, ("kubernetes", "ports"): ports})  # for Hetzner's stand-in
-    # The owner's machine has no Docker engine, so this one builds.
-    subprocess.run(["make", "push-image", f"DRKIT={machine.command('drkit')}", "ARCH="], cwd=ROOT, check=True)
+    machine.make_with_docker("push-image")
     world.inbox.sent.clear()
     assert "k3s: SAFE" in machine.type(after)
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
@@ -93,7 +95,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
     now, later = (
-        f"{time:%-M %-H} * * *" for time in (datetime.now(UTC) + timedelta(minutes=ahead) for ahead in (1, 3))
+        f"{time:%-M %-H} * * *" for time in (datetime.now(UTC) + timedelta(minutes=ahead) for ahead in (2, 3))
     )
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
@@ -184,9 +186,9 @@ def install_helm(machine: AdminMachine) -> None:
 
 
 def upgrade(machine: AdminMachine) -> None:
-    machine.type(
-        f"drkit init --no-input\nmv ~/.config/drkit/*.age /media\n{documented('cronjobs/README.md', 'helm upgrade')}"
-    )
+    """Bring a changed configuration into the cluster, as the chart's README says."""
+    commands = next(block.text for block in document("cronjobs/README.md").blocks if "helm upgrade" in block.text)
+    machine.type(commands.replace("drkit init", "drkit init --no-input"))
 
 
 def read_config(machine: AdminMachine) -> Any:
@@ -260,7 +262,7 @@ def writing(world: World) -> Iterator[None]:
 @pytest.fixture
 def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
     def build_images() -> str:
-        return concurrently(admin_image, lambda: subprocess.check_output([ROOT / "tools/image"]))[0]
+        return concurrently(admin_image, lambda: subprocess.check_output([ROOT / "tools/image"], text=True))[0]
 
     with open_world(lab_user, docker_engine, build_images, agents=2) as opened:
         yield opened

@@ -36,7 +36,7 @@ class EventSpool:
         self.add(StartedJob(job=job, kind=kind))
 
     def take(self) -> Iterator[JobEvent | StartedJob]:
-        """Yield the events in order. Each is removed when the caller asks for the next."""
+        """Yield the events in order. Each is removed when the caller requests the next."""
         for name in sorted(path.name for path in self._directory.glob("[0-9]*.json")):
             if event := self._file(name).read():
                 yield event

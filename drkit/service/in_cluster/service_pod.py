@@ -5,11 +5,9 @@ Kubernetes starts the other jobs. This pod reports their results, and those of t
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
 
 from drkit.common import process
 from drkit.common.config.model import Config
@@ -22,30 +20,32 @@ from drkit.service.in_cluster.event_spool import EventSpool, StartedJob
 from drkit.service.in_cluster.metrics_endpoint import serve_cached_metrics
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
-from drkit.service.schedule.archiver_process import supervise_wal_archiver
 from drkit.service.schedule.daemon import Daemon
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.service.schedule.run_jobs import create_context
-from drkit.sources.kinds import release_unused
+from drkit.sources.kinds import continuous_archives, release_unused
+from drkit.steps.continuous_archive import archive_until
+from drkit.vault.site import open_site
 
-_TICK_SECONDS = 2.0
-_TICKS_PER_SUPERVISION = 15
+_SUPERVISION_SECONDS = 30.0
 
 
 def run_service_pod(file: Path, log: Log) -> None:
-    """Work until a signal arrives. The pod is replaced when its configuration or its Secrets change."""
+    """Work until a signal arrives. The pod is replaced when its configuration or its Secrets change.
+
+    Unlike on a host, the archiver has no process of its own, which would take another 60 MB.
+    """
     try:
-        config = wait_for_adoption(file, log)
+        config, reporter = wait_for_adoption(file, log), JsonReporter(log)
         context, jobs = create_context(config, file, log), configured_jobs(config, file)
-        with ExitStack() as stack:
-            stack.enter_context(Daemon([job for job in jobs if not job.is_cronjob], context).running())
-            if config.wal_databases:
-                stack.enter_context(supervise_wal_archiver(file, log))
+        watcher = _CronJobWatcher(config, [JobRunner(job, context) for job in jobs if job.is_cronjob], context)
+        archives = continuous_archives(open_site(file), reporter)
+        with Daemon([job for job in jobs if not job.is_cronjob], context).running():
             _test_notifications(config, context)
-            stack.enter_context(serve_cached_metrics(file, context.stopping, log))  # this makes the pod ready
-            release_unused(config, JsonReporter(log))
-            _watch_cronjobs(config, [JobRunner(job, context) for job in jobs if job.is_cronjob], context)
+            with serve_cached_metrics(file, context.stopping, log):  # this makes the pod ready
+                release_unused(config, reporter)
+                archive_until(archives, watcher.tick)
     except KeyboardInterrupt:
         process.clear_interrupt()
         log.emit(LogLevel.INFO, "stopped")
@@ -58,21 +58,27 @@ def _test_notifications(config: Config, context: SchedulerContext) -> None:
             Notifier(config, context.clock, JsonReporter(context.log)).send_test()
 
 
-def _watch_cronjobs(config: Config, runners: Sequence[JobRunner], context: SchedulerContext) -> NoReturn:
-    release, spool = ChartRelease.of(config), EventSpool(config.cluster.name)
-    ticks = itertools.cycle(range(_TICKS_PER_SUPERVISION))
-    while True:
+class _CronJobWatcher:
+    def __init__(self, config: Config, runners: Sequence[JobRunner], context: SchedulerContext) -> None:
+        self._runners, self._context = runners, context
+        self._release, self._spool = ChartRelease.of(config), EventSpool(config.cluster.name)
+        self._next_supervision = 0.0
+
+    def tick(self) -> bool:
+        """Report what the CronJobs' pods have done or failed to do. Return False, so that the archiver continues."""
+        context = self._context
         with _logging_errors(context.log):
-            for event in spool.take():
+            for event in self._spool.take():
                 if isinstance(event, StartedJob):
                     context.report_start(event.job, event.kind)
                 else:
                     context.report(event)
-            if next(ticks) == 0:
-                for runner in runners:
+            if context.clock.monotonic() >= self._next_supervision:
+                self._next_supervision = context.clock.monotonic() + _SUPERVISION_SECONDS
+                for runner in self._runners:
                     runner.supervise()
-                release_if_abandoned(release, context.queue, context.clock.now())
-        process.pause(_TICK_SECONDS)
+                release_if_abandoned(self._release, context.queue, context.clock.now())
+        return False
 
 
 @contextmanager

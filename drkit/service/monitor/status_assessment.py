@@ -345,11 +345,6 @@ def check_escrow_facts(escrow: EscrowFacts) -> Iterator[Finding]:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
     elif escrow.outdated_keys or escrow.has_old_config:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys) or 'drkit.yaml'}"
-    elif escrow.has_other_values:
-        text, hint = (
-            "the cluster runs with another drkit.yaml than the escrow bundle has",
-            "drkit init  # then: helm upgrade",
-        )
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
         hint = "drkit init --ssh-key FILE" if "cluster.ssh.key" in escrow.missing else hint
@@ -362,6 +357,9 @@ def check_escrow_facts(escrow: EscrowFacts) -> Iterator[Finding]:
         hint = f"mv {shlex.quote(escrow.local_file)} /media/DRIVE/"
     if text:
         yield _risk("escrow", text, hint)
+    if escrow.has_other_values:
+        text = "the cluster runs with another drkit.yaml than the escrow bundle has"
+        yield _risk("escrow/values", text, "drkit init  # then: helm upgrade")
     if escrow.local_key:
         text = "the key that opens the escrow bundle is still on this machine"
         yield _risk("escrow/key", text, f"mv {shlex.quote(escrow.local_key)} /media/OTHER_DRIVE/")

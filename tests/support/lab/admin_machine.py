@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import shlex
+import os
 import ssl
 import subprocess
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from docker import DockerClient
 from docker.models.containers import Container
@@ -91,10 +92,15 @@ class AdminMachine:
         argv = ["docker", "exec", "-i", "--user", _USER, str(self.container.name), "sh", "-c", script]
         return subprocess.check_output(argv, input=stdin)
 
-    def command(self, program: str) -> str:
-        """Return a command line for the test's machine that runs a program of this one, with the same stdin."""
-        login = ["docker", "exec", "-i", "--user", _USER, str(self.container.name)]
-        return shlex.join([*login, "bash", "--login", "-c", f'{program} "$@"', program])
+    def make_with_docker(self, target: str) -> None:
+        """Run make on the test's machine, which has a Docker engine, with this machine's drkit on the PATH."""
+        drkit = f"/home/{_USER}/.local/bin/drkit"
+        with TemporaryDirectory() as directory:
+            wrapper = Path(directory, "drkit")
+            wrapper.write_text(f'#!/bin/sh\nexec docker exec -i --user {_USER} {self.container.name} {drkit} "$@"\n')
+            wrapper.chmod(0o755)
+            env = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": os.devnull}
+            subprocess.run(["make", target], cwd=ROOT, env=env, check=True)
 
     def lose(self) -> None:
         self.container.remove(force=True, v=True)

@@ -42,7 +42,6 @@ class ContinuousWal:
     def back_up(self) -> dict[str, StreamBackup]:
         results, reporter = {}, self.archive.reporter
         if self.archive.config.is_remote_control:  # a slot has one client: the archiver in the cluster
-            self.archive.vaults[WAL].create()  # so that the escrow bundle gets its key
             return {}
         for stream in configured_streams(self.archive.config):
             try:
