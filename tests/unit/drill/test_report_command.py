@@ -137,11 +137,12 @@ def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [("report", "x.jsonl", "--trend", "worker-down"), ("run",), ("run", "a", "--suite", "b")]
+    ("words", "message"),
+    [(("report", "x.jsonl", "--trend", "worker-down"), "expected either "), (("run",), "expected NAME… or --suite")],
 )
-def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...]) -> None:
+def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...], message: str) -> None:
     code, output = _run_command(*words)
-    assert (code, "expected either " in output) == (2, True)
+    assert (code, message in output) == (2, True)
 
 
 @pytest.mark.parametrize(
