@@ -32,6 +32,13 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
 
 
+def server_architecture(provider: str | None, server_type: str) -> str:
+    """Return the CPU architecture of the servers that a provider creates, without querying it."""
+    if plugin := find_plugin(provider):
+        return plugin.server_architecture(server_type)
+    return "arm64" if server_type.startswith("cax") else "amd64"  # Hetzner has one line of ARM servers
+
+
 def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]:
     """Return the volumes in the Hetzner project of the target ``name``, by CSI volume handle."""
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import

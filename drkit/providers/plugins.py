@@ -28,6 +28,10 @@ class ProviderPlugin(Protocol):
 
     def create_provider(self, cluster: str, reporter: Reporter) -> Provider: ...
 
+    def server_architecture(self, server_type: str) -> str:
+        """Return the CPU architecture of a server type, as Kubernetes or ``uname -m`` names it."""
+        ...
+
     def create_power_control(self, cluster: str) -> PowerControl: ...
 
     def balancer_checks(self, cluster: str) -> tuple[BalancerCheck, ...]:

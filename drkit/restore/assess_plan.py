@@ -11,6 +11,7 @@ from drkit.common.config.sections import NEW_CLUSTER
 from drkit.common.errors import DrkitError, LossNotAccepted, NoSuchPoint, PreflightFailed, VaultLocked
 from drkit.common.findings import Finding, Severity
 from drkit.providers.factory import create_provider
+from drkit.restore.architecture import check_existing_hosts
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_first_plan
 from drkit.restore.previous_restores import find_conflicting, read_previous
@@ -19,7 +20,6 @@ from drkit.steps.executor import step_classes
 from drkit.steps.request import RestoreRequest
 from drkit.steps.step import RestorePlan
 from drkit.steps.target_lock import running_restores
-from drkit.target.infrastructure import desired_resources
 
 NO_REBUILD = "no-rebuild"
 """The code of a finding that rules out ``safe``, although backups work."""
@@ -74,8 +74,6 @@ def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False, 
                 context.sources.with_fallback(lambda: step_class.check(context), backups.warnings.append)  # noqa: B023 - called at once
         if plan.mode.is_rebuild and not plan.request.is_rehearsal:
             result.unmoved_traffic = describe_unmoved_traffic(context)
-        if plan.machines:
-            desired_resources(context)
     return result
 
 
@@ -90,6 +88,7 @@ def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
                     step_class.preflight(context)
         if plan.machines:
             create_provider(backups.config, plan.target, backups.reporter)
+            check_existing_hosts(context, skip_unreachable=True)  # spare hosts may be off until they are needed
     return result.refusals
 
 

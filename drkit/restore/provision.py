@@ -17,6 +17,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot, naming
 from drkit.providers.provider import ADOPTED, DesiredFirewall, ProvisionedServer
+from drkit.restore.architecture import check_existing_hosts, check_server_types
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
@@ -40,8 +41,6 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
             "the rehearsal uses the private network from the backup, which the live cluster may share;"
             f" to use another one, set targets.{draft.request.target}.network"
         )
-    if is_hetzner:
-        _warn_of_other_architecture(draft)
     network = CreateNetwork(firewall=is_hetzner and bool(fields.items(draft.topology, "hetzner", "servers")))
     if is_hetzner and not network.firewall:
         draft.warn(
@@ -50,14 +49,6 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
             f" firewall in Hetzner's console and apply it to the label selector {naming.CREATED_BY}"
         )
     return [network, *(CreateServer(machine=machine, needs=(network.id,)) for machine in draft.machines)]
-
-
-def _warn_of_other_architecture(draft: PlanDraft) -> None:
-    """Compare the names, because a plan asks no API: Hetzner's ARM64 types all start with "cax"."""
-    new = draft.target.server_type
-    old = {fields.text(server, "server_type", "name") for server in fields.items(draft.topology, "hetzner", "servers")}
-    if other := sorted(name for name in old if new and name and name.startswith("cax") != new.startswith("cax")):
-        draft.warn(f"{new} has another CPU architecture than the old {', '.join(other)}: every image must exist for it")
 
 
 class CheckApi(Step):
@@ -115,6 +106,10 @@ class CreateServer(Step):
         return self.title if self.exists else f"create or adopt the server; {self.title}"
 
     @classmethod
+    def check(cls, context: RestoreContext) -> None:
+        check_server_types(context)
+
+    @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check that the servers of earlier attempts still exist, and that the provider can create the rest."""
         infrastructure, created = context.shared(Infrastructure), context.shared(TargetMachines).created
@@ -127,6 +122,7 @@ class CreateServer(Step):
             )
         for note in infrastructure.provider.check(infrastructure.desired):
             context.reporter.note(note)
+        check_existing_hosts(context)
 
     def run(self, call: StepCall) -> CreatedServer:
         infrastructure, machines = call.context.shared(Infrastructure), call.context.shared(TargetMachines)

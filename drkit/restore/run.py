@@ -68,7 +68,7 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
-    """Return what ``restore`` would do. Of the target, only its databases are contacted."""
+    """Return what ``restore`` would do. Of the target, only its databases and existing hosts are contacted."""
     check_restore_request(site.config, request)
     backups = open_backups(site, request, reporter)
     request = resolve_request(backups, request)

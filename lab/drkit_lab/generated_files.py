@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import secrets
 import shutil
 from collections.abc import Mapping
@@ -25,8 +26,8 @@ NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
 """The restore target in the lab's configuration."""
-SERVER_TYPE, IMAGE, LOCATION = "cax11", "debian-13", "nbg1"
-"""What the Hetzner API stand-in reports for the nodes. The type is the reference cluster's."""
+SERVER_TYPE, IMAGE, LOCATION = "cax11" if platform.machine() == "aarch64" else "cx23", "debian-13", "nbg1"
+"""What the Hetzner API stand-in reports for the nodes. The type has their CPU architecture, as a restore requires."""
 
 
 AUTHORIZED_KEYS = "/var/lib/lab/authorized_keys"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 from collections.abc import Iterable
 
 from drkit.cluster.views.workload_views import WorkloadView
@@ -31,6 +32,9 @@ class LabPlugin(ProviderPlugin):
         engine, lab = docker_engine.connect(), _find_lab(cluster)
         images = find_workload_archive(engine, lab, reporter) if containers.find_lab(engine, lab) else None
         return LabProvider(engine, lab, reporter, images)
+
+    def server_architecture(self, server_type: str) -> str:  # noqa: ARG002 - all servers are containers on this machine
+        return platform.machine()
 
     def create_power_control(self, cluster: str) -> PowerControl:
         return LabPower(docker_engine.connect(), _find_lab(cluster))

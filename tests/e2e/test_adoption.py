@@ -36,6 +36,7 @@ from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.machines import CreatedServer, NewNode
 from drkit_lab import postgres as lab_postgres
+from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
@@ -373,7 +374,7 @@ def test_running_scheduler_and_archiver_follow_and_the_status_is_safe_again(
         Path("dsn").write_text(start_database(old, lab_directory, "old").address("postgres"))
         Path("notify").write_text(f"json://{receiver.address}/")
         Path("ping").write_text(f"http://{receiver.address}/")
-        target = {"server_type": "cax11", "location": "fsn1", "image": "debian-13", "load_balancer": "shop"}
+        target = {"server_type": SERVER_TYPE, "location": "fsn1", "image": "debian-13", "load_balancer": "shop"}
         vault = {"offsite": True, "schedule": "0 0 1 1 *"}
         changes: dict[Any, Any] = {
             ("databases", 0, "continuous"): True,

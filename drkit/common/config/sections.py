@@ -408,6 +408,8 @@ class Target(Model):
     """The operating system image of the new servers. Default: that of the old servers."""
     alternatives: list[AlternativeConfig] = []
     """Tried in order if the server type is sold out. All must have the same CPU architecture."""
+    allow_other_architecture: bool = False
+    """Accepts servers with another CPU architecture than the backup's. Every image must exist for the new one."""
     servers: list[str | Server] = []
     """The control-plane nodes: names of servers to create, or existing hosts with their addresses."""
     agents: list[str | Server] = []
