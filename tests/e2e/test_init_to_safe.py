@@ -16,6 +16,7 @@ from drkit.common.config.loader import find_config, load_config, update_config
 from drkit.setup.complete_config import add_sources
 from drkit.sources.kinds import discover_sources
 from drkit.steps.source_discovery import start_discovery
+from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.hetzner.test_api_rules import find_resource
 from tests.e2e.test_adoption import Machine, drkit
@@ -83,7 +84,9 @@ def test_cluster_at_hetzner(
     cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_old_cluster(api)
-    find_resource(api, "servers", "k3s-w1")["private_net"][0]["ip"] = "127.0.0.1"
+    server = find_resource(api, "servers", "k3s-w1")  # this machine, with its address and its architecture
+    server["private_net"][0]["ip"] = "127.0.0.1"
+    server["server_type"] = {**server["server_type"], "name": SERVER_TYPE}
     (tmp_path / "k3s-w1/srv/pages").mkdir()
     add_claim(cluster, "pages", Path("/srv/pages"))
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
