@@ -1,43 +1,54 @@
-# syntax=docker/dockerfile:1
-# drkit for CronJobs: docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/drkit:VERSION .
-# All Python packages, including build tools, are pinned by hash. Borg is compiled, because PyPI has no wheels for it.
-ARG PYTHON_IMAGE=python:3.13-slim-trixie
+# drkit for pods; see docs/install.md. Python, Borg and PostgreSQL are Debian's, so nothing is compiled.
+# The layers that change least come first: a change to drkit rebuilds only the last one.
+ARG BASE=debian:trixie-slim
 
-FROM ${PYTHON_IMAGE} AS build
-ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
-RUN apt-get update \
+FROM ${BASE} AS programs
+# A deep verification needs a server of the database's major version, so the image has every version since 13 that apt
+# offers. PGDG=1 adds apt.postgresql.org to the sources. PACKAGES names further packages, such as extensions.
+ARG PGDG=
+ARG PACKAGES=
+# Without its JIT compiler, PostgreSQL interprets all queries, and the image is 180 MB smaller.
+# The server's sandbox is Landlock with libseccomp: bubblewrap needs user namespaces, which restricted pods do not have.
+RUN printf 'path-exclude=%s\n' '/usr/share/doc/*/*' '/usr/share/locale/*' '/usr/lib/*/libLLVM*' '/usr/lib/*/libz3*' \
+        '/usr/lib/postgresql/*/lib/bitcode/*' '/usr/lib/postgresql/*/lib/llvmjit*' > /etc/dpkg/dpkg.cfg.d/drkit \
+    && echo 'path-include=/usr/share/doc/*/copyright' >> /etc/dpkg/dpkg.cfg.d/drkit \
+    && mkdir -p /etc/postgresql-common && echo create_main_cluster = false > /etc/postgresql-common/createcluster.conf \
+    && export DEBIAN_FRONTEND=noninteractive \
+    && apt-get update \
     && apt-get install -y --no-install-recommends \
-        gcc libacl1-dev libc6-dev liblz4-dev libssl-dev libxxhash-dev libzstd-dev pkgconf \
-    && rm -rf /var/lib/apt/lists/*
+        borgbackup ca-certificates libseccomp2 openssh-client postgresql-common tini \
+    && { [ -z "$PGDG" ] || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } \
+    && apt-get install -y --no-install-recommends $PACKAGES \
+        $(apt-cache pkgnames postgresql- | grep -Ex 'postgresql-(1[3-9]|[2-9][0-9])') \
+    && apt-get clean && rm -rf /var/lib/apt/lists/* /etc/ssl/*/ssl-cert-snakeoil.* \
+    && useradd --uid 10001 --user-group --home-dir /var/lib/drkit --create-home --shell /usr/sbin/nologin drkit
+
+FROM programs AS libraries
+RUN apt-get update && apt-get install -y --no-install-recommends python3-hatchling python3-pip
+# Further CA certificates in PEM format, for a proxy in front of PyPI. They stay in this stage.
+ARG CERTIFICATES=
+RUN printf '\n%s\n' "$CERTIFICATES" >> /etc/ssl/certs/ca-certificates.crt
 WORKDIR /src
-COPY requirements.lock requirements-build.lock ./
-RUN python -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r requirements-build.lock \
-    && /opt/build/bin/pip wheel --require-hashes --no-deps --no-build-isolation --wheel-dir /wheels -r requirements.lock
+COPY requirements.lock ./
+# Borg accepts only certain versions of msgpack, so Debian's must not be hidden.
+# The asynchronous Kubernetes client would take 64 MB, and drkit does not use it.
+RUN awk '/^[a-z0-9]/ { keep = !/^(borgbackup|msgpack)==/ } keep' requirements.lock > wheels.lock \
+    && python3 -m venv --without-pip --system-site-packages /opt/drkit \
+    && /opt/drkit/bin/python -m pip install --require-hashes --no-deps --only-binary :all: --ignore-installed -r wheels.lock \
+    && rm -r /opt/drkit/lib/*/site-packages/kubernetes/aio && /opt/drkit/bin/python -c 'import kubernetes'
+
+FROM libraries AS package
 COPY pyproject.toml README.md LICENSE ./
-COPY drkit ./drkit
 COPY chaos ./chaos
 COPY runbooks ./runbooks
-RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
-    && python -m venv --without-pip /opt/drkit \
-    && /opt/build/bin/pip --python /opt/drkit/bin/python install --no-index --no-deps /wheels/*.whl
+COPY drkit ./drkit
+RUN /opt/drkit/bin/python -m pip install --no-index --no-deps --no-build-isolation --root /package .
 
-FROM ${PYTHON_IMAGE}
+FROM programs
 LABEL org.opencontainers.image.title="drkit" \
       org.opencontainers.image.description="Backup, disaster recovery and high-availability drills for small k3s clusters" \
       org.opencontainers.image.licenses="Apache-2.0"
-# `verify --deep` needs a PostgreSQL server of the database's major version. Debian has 17. Other versions and
-# extensions, such as "17 18 18-pgvector", come from apt.postgresql.org.
-# The server's sandbox is Landlock with libseccomp: bubblewrap needs user namespaces, which restricted pods do not have.
-ARG POSTGRESQL=17
-RUN mkdir -p /etc/postgresql-common && echo create_main_cluster = false > /etc/postgresql-common/createcluster.conf \
-    && apt-get update \
-    && apt-get install -y --no-install-recommends \
-        libacl1 liblz4-1 libseccomp2 libssl3t64 libxxhash0 libzstd1 openssh-client postgresql-common tini \
-    && { [ "$POSTGRESQL" = 17 ] || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } \
-    && apt-get install -y --no-install-recommends $(printf 'postgresql-%s ' $POSTGRESQL) \
-    && rm -rf /var/lib/apt/lists/* \
-    && useradd --uid 10001 --user-group --home-dir /var/lib/drkit --create-home --shell /usr/sbin/nologin drkit
-COPY --from=build /opt/drkit /opt/drkit
+# apt and pip have compiled all modules to bytecode.
 ENV PATH=/opt/drkit/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 WORKDIR /var/lib/drkit
@@ -46,3 +57,5 @@ HEALTHCHECK NONE
 # tini runs as PID 1, and reaps orphaned ssh and Borg processes.
 ENTRYPOINT ["tini", "--", "drkit"]
 CMD ["--help"]
+COPY --from=libraries /opt/drkit /opt/drkit
+COPY --from=package /package/opt/drkit /opt/drkit

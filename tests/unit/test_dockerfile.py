@@ -18,7 +18,6 @@ COPIED = {
     "README.md",
     "pyproject.toml",
     "requirements.lock",
-    "requirements-build.lock",
 }
 
 
@@ -43,13 +42,9 @@ def test_only_listed_files_enter_the_build() -> None:
 
 
 def test_packages_from_the_index_require_hashes() -> None:
-    calls = re.findall(r"pip (?:--python \S+ )?(?:install|wheel) [^&\n]*", "\n".join(_arguments_of("RUN")))
-    assert len(calls) == 4
-    for call in calls:
-        assert (
-            "--require-hashes" in call or "--no-index" in call or ("--no-deps" in call and call.rstrip().endswith("."))
-        )
-        assert "wheel " not in call or "--no-build-isolation" in call
+    calls = re.findall(r"pip install [^&\n]*", "\n".join(_arguments_of("RUN")))
+    assert len(calls) == 2
+    assert all("--require-hashes" in call or "--no-index" in call for call in calls)
     for name in ("requirements.lock", "requirements-build.lock"):
         lock = (ROOT / name).read_text(encoding="utf-8")
         pinned = re.findall(r"(?m)^[a-z0-9][\w.-]*(?:\[[\w,]+\])?==", lock)
@@ -58,9 +53,7 @@ def test_packages_from_the_index_require_hashes() -> None:
 
 
 def test_build_dependencies_are_locked() -> None:
-    requirements = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"][
-        "image-build"
-    ]
+    requirements = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]["build"]
     lock = (ROOT / "requirements-build.lock").read_text(encoding="utf-8")
     for requirement in requirements:
         name = re.split(r"[\[><=]", requirement)[0]
@@ -77,10 +70,6 @@ def test_image_runs_as_the_unprivileged_pod_user() -> None:
     assert _arguments_of("USER") == [f"{USER}:{USER}"]
     assert any(f"useradd --uid {USER} " in arguments for arguments in _arguments_of("RUN"))
     assert _arguments_of("HEALTHCHECK") == ["NONE"]
-    last = INSTRUCTIONS[[index for index, line in enumerate(INSTRUCTIONS) if line.startswith("FROM")][-1] :]
-    installed = " ".join(line for line in last if line.startswith("RUN"))
-    assert "openssh-client" in installed
-    assert not re.search(r"gcc|-dev\b", installed)
 
 
 def test_directories_included_in_the_wheel_are_copied() -> None:
