@@ -88,6 +88,13 @@ format: setup ## fix formatting and what ruff can fix safely
 bench: setup ## measure side by side (BENCH_ARGS="--only restore" to choose); results are kept in bench/results/
 	@$(PYTHON_ENV)/python -m bench $(BENCH_ARGS)
 
+.PHONY: dist
+PARTS ?= python chart amd64 arm64 checksums
+
+dist: setup ## build and test the files of a release in dist/ (PARTS="python chart" for no images)
+	@rm -rf dist
+	@tools/dist $(PARTS)
+
 # One resolution for every supported Python and platform, with hashes and without addresses.
 COMPILE = $(LOCK_ENV)/bin/uv pip compile --quiet --universal --python-version 3.11 --upgrade \
 	--generate-hashes --no-emit-index-url --no-header
@@ -97,7 +104,7 @@ lock: ## resolve the dependencies again and rewrite the lock files
 	@$(LOCK_ENV)/bin/python -m pip install --quiet uv
 	@$(COMPILE) --extra notify --output-file requirements.lock pyproject.toml
 	@$(COMPILE) --extra dev --output-file requirements-dev.lock pyproject.toml
-	@$(COMPILE) --group image-build --output-file requirements-build.lock
+	@$(COMPILE) --group build --output-file requirements-build.lock
 
 clean: ## remove the virtual environment, caches and build output
 	rm -rf .venv build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache .coverage

@@ -19,7 +19,7 @@ jobs:
       DRKIT_LAB_K3S_TAG: ${{ matrix.k3s }}
       DRKIT_LAB_CNPG_TAG: ${{ matrix.cnpg }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
       - uses: ./.github/actions/in-debian
