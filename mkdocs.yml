@@ -54,7 +54,7 @@ nav:
       - The lab: guides/lab.md
   - Keep running:
       - Scheduling: guides/scheduling.md
-      - CronJobs: cronjobs/README.md
+      - Helm chart: cronjobs/README.md
       - Monitoring: guides/monitoring.md
       - Troubleshooting: guides/troubleshooting.md
   - Runbooks:

@@ -34,6 +34,8 @@ _INCLUDED = (
     "SECURITY.md",
     "runbooks/**/*.md",
     "cronjobs/*.md",
+    "cronjobs/*.yaml",
+    "cronjobs/examples/*.yaml",
     "monitoring/*.*",
 )
 _RELATIVE_LINK = re.compile(r"(?<=\]\()[^):#]+(?=[)#])")

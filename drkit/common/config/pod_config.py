@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from drkit.common.config.model import Config
 from drkit.common.config.references import KeyPath, find_secret_references, key_file_name
-from drkit.common.config.sections import DATABASES, IN_CLUSTER, WAL, Secret, Server, SshConfig
+from drkit.common.config.sections import DATABASES, IN_CLUSTER, WAL, DsnDatabase, Secret, Server, SshConfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.state_files import StateFile
 from drkit.common.values import Value
@@ -80,9 +80,23 @@ def for_pods(config: Config, setup: PodSetup) -> Config:
 
     keys: dict[KeyPath, Any] = {}
     for reference in find_secret_references(config):
-        path = KEYS_DIRECTORY / key_file_name(reference.name)
+        path = KEYS_DIRECTORY / secret_key(config, reference.config_path)
         keys[reference.config_path] = Secret(file=path) if isinstance(reference.value, Secret) else path
     return _with_changes(config, keys)
+
+
+def secret_key(config: Config, setting: KeyPath) -> str:
+    """Return the key of a setting in the Secrets, such as ``databases.shop.dsn``.
+
+    A database is named, not numbered. The Secrets change before the values do, and until then a number could lead to
+    another database.
+    """
+    parts = []
+    node: Any = config
+    for key in setting:
+        node = _child(node, key)
+        parts.append(node.name if isinstance(node, DsnDatabase) else str(key))
+    return key_file_name(".".join(parts))
 
 
 def for_component(config: Config, component: str) -> Config:
@@ -117,12 +131,16 @@ def _with_changes(config: Config, changes: dict[KeyPath, Any]) -> Config:
     return config
 
 
+def _child(node: Any, key: str | int) -> Any:
+    return getattr(node, str(key)) if isinstance(node, BaseModel) else node[key]
+
+
 def _replace(node: Any, path: KeyPath, value: Any) -> Any:
     if not path:
         return value
-    key, rest = path[0], path[1:]
+    key, child = path[0], _replace(_child(node, path[0]), path[1:], value)
     if isinstance(node, BaseModel):
-        return node.model_copy(update={str(key): _replace(getattr(node, str(key)), rest, value)})
+        return node.model_copy(update={str(key): child})
     copy = node.copy()
-    copy[key] = _replace(node[key], rest, value)
+    copy[key] = child
     return copy

@@ -16,8 +16,8 @@ from drkit.cluster.views.node_view import NodeView
 from drkit.common import host_keys
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
-from drkit.common.config.pod_config import DATABASES_SIGNING_KEY, SETUP_KEY, PodSetup, database_vaults
-from drkit.common.config.references import KeyPath, find_secret_references, key_file_name
+from drkit.common.config.pod_config import DATABASES_SIGNING_KEY, SETUP_KEY, PodSetup, database_vaults, secret_key
+from drkit.common.config.references import KeyPath, find_secret_references
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.values import Value, to_document
@@ -90,7 +90,7 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
         raise PreflightFailed("drkit dies with the cluster, so it needs an exported escrow bundle", "drkit init")
     groups: SecretGroups = {group: {} for group in GROUPS}
     for path, content in _read_keys(config, nodes):
-        groups[_group_of(config, path)][key_file_name(".".join(map(str, path)))] = content
+        groups[_group_of(config, path)][secret_key(config, path)] = content
     setup = _describe_cluster(config, nodes, restore)
     tracked = {key: content for keys in groups.values() for key, content in keys.items()}
     groups["service"][ESCROW_KEY] = _as_json(publish_escrow(escrow, file, setup, tracked))

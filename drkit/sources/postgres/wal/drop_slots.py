@@ -34,7 +34,6 @@ def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
     for name in recorded.keys() - remaining.keys():
         entry = current_entries.get(source_of(recorded[name]), recorded[name])
         try:
-            # In a pod, the key of a removed entry belongs to the next entry, and may lead to another server.
             if not _drop(WalStream(config, name, (entry,)), reporter):
                 reporter.warn(f"{name}: the replication slot was not found; {_HINT}")
         except DrkitError as error:
