@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, cached_property
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -228,6 +229,10 @@ class Installation:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, values: Values = EVERY_OPTION) -> None:
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             monkeypatch.setenv(variable, str(directory / variable))
+        # The real function is slow on purpose.
+        monkeypatch.setattr(
+            "drkit.backup.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
+        )
         self.directory, self.values, self.file = directory, values, directory / "drkit.yaml"
         self.file.write_text(json.dumps(values, ensure_ascii=False))
         self.config = load_config(self.file)
@@ -238,11 +243,11 @@ class Installation:
             file = reference.value.file if isinstance(reference.value, Secret) else reference.value
             if file and not file.exists():
                 file.write_text(f"secret of {file.name}\n")
-        self.export_escrow()
+        self._export_escrow()
 
-    def export_escrow(self) -> None:
+    def _export_escrow(self) -> None:
         """Record an export of the current keys, without contacting a vault."""
-        items = collect_local_key_material(load_config(self.file), self.file.read_text()).items
+        items = collect_local_key_material(self.config, self.file.read_text()).items
         fingerprints = fingerprint_items(self.config.cluster.name, items)
         record = ExportRecord(created=NOON, file="/media/bundle.age", sha256="", items=fingerprints, opened=NOON)
         last_export(self.config.cluster.name).write(record)

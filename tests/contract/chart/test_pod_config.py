@@ -129,18 +129,18 @@ def test_adoption_overrides_only_values_from_before_the_restore(
     assert config.cluster.servers == [Server(name="server", address="10.0.0.2")]
 
 
-def test_unreadable_setup_names_the_remedy(installation: Installation) -> None:
-    file = installation.mount("verify", installation.collect())
+def test_unreadable_setup_names_the_remedy(machine: Installation) -> None:
+    file = machine.mount("verify", machine.collect())
     (file.parent / KEYS_DIRECTORY / SETUP_KEY).write_text("{}")
     with pytest.raises(ConfigurationError, match=SETUP_KEY) as caught:
         load_as("verify", file)
     assert "helm upgrade" in caught.value.hint
 
 
-def test_no_secret_is_collected_without_an_export(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(installation.directory / "blank"))
+def test_no_secret_is_collected_without_an_export(machine: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(machine.directory / "blank"))
     with pytest.raises(PreflightFailed, match="exported escrow bundle"):
-        installation.collect()
+        machine.collect()
 
 
 @pytest.mark.parametrize(
@@ -154,20 +154,20 @@ def test_no_secret_is_collected_without_an_export(installation: Installation, mo
         ("the record", "no escrow"),
     ],
 )
-def test_deployment_knows_whether_the_bundle_is_current(installation: Installation, change: str, problem: str) -> None:
+def test_deployment_knows_whether_the_bundle_is_current(machine: Installation, change: str, problem: str) -> None:
     if change == "a key before the Secrets":
-        (installation.directory / "cluster.passphrase").write_text("rotated")
-    groups, values = installation.collect(), dict(EVERY_OPTION)
+        (machine.directory / "cluster.passphrase").write_text("rotated")
+    groups, values = machine.collect(), dict(machine.values)
     match change:
         case "the chart's settings":
-            values["kubernetes"] = REQUIRED["kubernetes"]
+            values["kubernetes"] = EVERY_OPTION["kubernetes"]
         case "the values":
             values["fingerprints"] = "content"
         case "a Secret":
             groups["cluster"]["vaults.cluster.passphrase"] = b"edited"
         case "the record":
             del groups["service"]["escrow.json"]
-    file = installation.mount("service", groups, render(values))
+    file = machine.mount("service", groups, render(values))
     with as_component("service"):
         messages = [finding.message for finding in check_escrow_facts(read_escrow_facts(load_config(file), file))]
     assert [problem in message for message in messages] == ([True] if problem else []), messages
