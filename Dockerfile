@@ -1,6 +1,8 @@
 # drkit for pods; see docs/install.md. Python, Borg and PostgreSQL are Debian's, so nothing is compiled.
 # The layers that change least come first: a change to drkit rebuilds only the last one.
 ARG BASE=debian:trixie-slim
+# The same Debian release for the machine that builds. In QEMU, pip would take ten times as long.
+ARG BUILD_BASE=${BASE}
 
 FROM ${BASE} AS programs
 # A deep verification needs a server of the database's major version, so the image has every version since 13 that apt
@@ -23,19 +25,24 @@ RUN printf 'path-exclude=%s\n' '/usr/share/doc/*/*' '/usr/share/locale/*' '/usr/
     && apt-get clean && rm -rf /var/lib/apt/lists/* /etc/ssl/*/ssl-cert-snakeoil.* \
     && useradd --uid 10001 --user-group --home-dir /var/lib/drkit --create-home --shell /usr/sbin/nologin drkit
 
-FROM programs AS libraries
+FROM ${BUILD_BASE} AS libraries
 RUN apt-get update && apt-get install -y --no-install-recommends python3-hatchling python3-pip
 # Further CA certificates in PEM format, for a proxy in front of PyPI. They stay in this stage.
 ARG CERTIFICATES=
-RUN printf '\n%s\n' "$CERTIFICATES" >> /etc/ssl/certs/ca-certificates.crt
+# The architecture of BASE as `uname -m` names it, if BUILD_BASE has another one. Bytecode is the same for all.
+ARG MACHINE=
 WORKDIR /src
 COPY requirements.lock ./
 # Borg accepts only certain versions of msgpack, so Debian's must not be hidden.
 # The asynchronous Kubernetes client would take 64 MB, and drkit does not use it.
-RUN awk '/^[a-z0-9]/ { keep = !/^(borgbackup|msgpack)==/ } keep' requirements.lock > wheels.lock \
+RUN printf '\n%s\n' "$CERTIFICATES" >> /etc/ssl/certs/ca-certificates.crt \
+    && awk '/^[a-z0-9]/ { keep = !/^(borgbackup|msgpack)==/ } keep' requirements.lock > wheels.lock \
     && python3 -m venv --without-pip --system-site-packages /opt/drkit \
-    && /opt/drkit/bin/python -m pip install --require-hashes --no-deps --only-binary :all: --ignore-installed -r wheels.lock \
-    && rm -r /opt/drkit/lib/*/site-packages/kubernetes/aio && /opt/drkit/bin/python -c 'import kubernetes'
+    && site=$(echo /opt/drkit/lib/*/site-packages) \
+    && pip install --require-hashes --no-deps --only-binary :all: --no-compile --target "$site" -r wheels.lock \
+        $(seq -f "--platform=manylinux_2_%g_${MACHINE:-$(uname -m)}" 41 -1 17) \
+    && rm -r "$site/bin" "$site/kubernetes/aio" \
+    && python3 -m compileall -q -j0 "$site"
 
 FROM libraries AS package
 COPY pyproject.toml README.md LICENSE ./
@@ -48,7 +55,7 @@ FROM programs
 LABEL org.opencontainers.image.title="drkit" \
       org.opencontainers.image.description="Backup, disaster recovery and high-availability drills for small k3s clusters" \
       org.opencontainers.image.licenses="Apache-2.0"
-# apt and pip have compiled all modules to bytecode.
+# All modules have been compiled to bytecode.
 ENV PATH=/opt/drkit/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 WORKDIR /var/lib/drkit
