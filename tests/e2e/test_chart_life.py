@@ -162,6 +162,7 @@ def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
     assert psql(world, _SLOTS) == "1"
 
     install_helm(machine)
+    machine.write(".kube/config", machine.read("~/.config/drkit/adopted/*/kubeconfig"))
     edit(machine, {("databases",): ABSENT, ("schedule",): ABSENT})
     upgrade(machine)
     until(lambda: psql(world, _SLOTS) == "0", 60, 2)

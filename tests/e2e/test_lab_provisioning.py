@@ -17,6 +17,7 @@ from docker.models.containers import Container
 from drkit.common.config.loader import load_config
 from drkit.providers import factory, naming
 from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.topology import ContainerRole, LabTopology, docker_name
@@ -59,7 +60,7 @@ class Owner:
             f"cluster: {{name: lab, servers: [{{name: server-1, address: {address}}}]}}",
             "vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}",
             f'health: [{{url: "http://{self.hostname}/health"}}]',
-            f"targets: {{{TARGET}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, server_type: cax11,",
+            f"targets: {{{TARGET}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, server_type: {SERVER_TYPE},",
             f"  image: debian-13, location: nbg1, network: {self.topology.network}, load_balancer: balancer,",
             f"  dns: [{self.hostname}, shop.example.org], ssh: {{user: root, key: {self.lab['ssh']['key']}}}}}}}",
         ]

@@ -158,9 +158,11 @@ class Config(Model):
         return [NEW_CLUSTER] if NEW_CLUSTER in spare else spare
 
     def skips_volume(self, claim: Ref) -> bool:
-        """Return whether a claim needs no backup. The chart's own has nothing that a restore needs."""
-        is_own = self.kubernetes is not None and claim == Ref(self.kubernetes.namespace, STATE_CLAIM)
-        return is_own or any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
+        return self.is_own_claim(claim) or any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
+
+    def is_own_claim(self, claim: Ref) -> bool:
+        """Return whether a claim holds the state directory of the chart's pods, which no restore needs."""
+        return self.kubernetes is not None and claim == Ref(self.kubernetes.namespace, STATE_CLAIM)
 
     def stall_seconds(self, size: int) -> float:
         """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""

@@ -19,9 +19,9 @@ from drkit.common.waiting import poll
 from drkit.service.in_cluster.away_drills import hand_over_drills
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.event_spool import EventSpool
-from drkit.service.monitor.job_events import BACKUP, DRILLS
+from drkit.service.monitor.job_events import DRILLS, PRUNE, VERIFY, VERIFY_DEEP
 from drkit.service.schedule.job_queue import JobQueue
-from drkit.service.schedule.job_records import FinishedRun, JobStore
+from drkit.service.schedule.job_records import FinishedRun, JobStore, read_scheduler_facts
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import require_job
 from drkit.service.schedule.run_jobs import run_until_signal
@@ -29,12 +29,15 @@ from drkit.service.schedule.run_jobs import run_until_signal
 _RETRY_SECONDS = 3 * 3600.0
 """How long a pod retries an unreachable vault."""
 _ADOPTION_POLL_SECONDS = 5.0
+_WITHOUT_API = (VERIFY, VERIFY_DEEP, PRUNE)
 
 
 def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
     """Run a job when the jobs before it have released its resources."""
     config = load_config(file)
-    if require_job(config, file, name).kind in {BACKUP, DRILLS}:  # the others only use the vaults
+    if require_job(config, file, name).kind in _WITHOUT_API:
+        _wait_for_service(config, log)
+    else:
         config = wait_for_adoption(file, log)
     job, context = require_job(config, file, name), spooling_context(config, log)
     if job.kind == DRILLS:
@@ -49,6 +52,13 @@ def spooling_context(config: Config, log: Log) -> SchedulerContext:
     return SchedulerContext(
         cluster, store, queue, SystemClock(), log, threading.Event(), [spool.add], start_listeners=[spool.add_start]
     )
+
+
+def _wait_for_service(config: Config, log: Log) -> None:
+    """Wait for the adoption without a token: the Deployment's scheduler starts only after it."""
+    if not read_scheduler_facts(config).running:
+        log.emit(LogLevel.WARNING, "waiting for the pod of the Deployment")
+        poll(lambda: read_scheduler_facts(config).running, seconds=math.inf, interval=_ADOPTION_POLL_SECONDS)
 
 
 def wait_for_adoption(file: Path, log: Log) -> Config:

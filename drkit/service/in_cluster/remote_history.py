@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from http import HTTPStatus
 from typing import TypeVar
 
 from drkit.cluster.kube import fields
 from drkit.common.config.pod_config import UPDATE_HINT
-from drkit.common.errors import DrkitError, PreflightFailed, SourceFailed
+from drkit.common.errors import DrkitError, KubeRefused, PreflightFailed, SourceFailed
 from drkit.common.process import tail
 from drkit.common.progress import Reporter
 from drkit.common.values import Value, from_document
@@ -59,9 +60,9 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
         try:
             document, pods = release.api.get(release.path("jobs", name)), release.pods(component)
         except SourceFailed as error:
-            if not error.transient:
+            if isinstance(error, KubeRefused) and error.status == HTTPStatus.NOT_FOUND:
                 raise
-            raise NotReady(error.message) from error
+            raise NotReady(error.message) from error  # the job may be a drill of the control plane
         for pod in pods:
             release.require_startable(pod)
         if not any(fields.has_condition(document, kind) for kind in ("Complete", "Failed")):

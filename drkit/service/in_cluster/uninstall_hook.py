@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.config.loader import load_config
-from drkit.common.config.pod_config import own_component
+from drkit.common.config.pod_config import own_component, read_pod_setup
 from drkit.common.errors import FaultFailed, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, wait_for
@@ -26,8 +27,11 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
         DrkitError: something may be left. Helm then keeps the release, so that the user can try again.
     """
     config = load_config(file)
+    release = ChartRelease.of(config)
     with reporter.task("stopping the jobs"):
-        _stop_other_pods(ChartRelease.of(config))
+        _stop_other_pods(release)
+    if query_restore_id(release.api) != read_pod_setup(file).restore:
+        return  # drkit has not worked in this copy of the cluster, and must not write its WAL to the vaults
     JobQueue(config.cluster.name).release()
     for kind in KINDS.values():
         kind.release(config, reporter, everything=True)
@@ -41,7 +45,7 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
 def _stop_other_pods(release: ChartRelease) -> None:
     def require_none() -> None:
         # In each round, because a drill may start a Job while it ends.
-        for plural in ("cronjobs", "deployments", "jobs"):
+        for plural in ("cronjobs", "deployments", "jobs", "pods"):
             for obj in release.objects(plural):
                 if fields.labels(obj).get(COMPONENT_LABEL) != own_component():
                     release.api.delete(release.path(plural, fields.name(obj)))

@@ -7,6 +7,7 @@ import re
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -36,7 +37,7 @@ from drkit.service.monitor.cluster_status import (
     ClusterStatus,
     LastVerification,
 )
-from drkit.service.monitor.job_events import DRILLS, REHEARSAL
+from drkit.service.monitor.job_events import DRILLS, REHEARSAL, WAL_LAG
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts
 from drkit.steps.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points import archive_names
@@ -313,8 +314,10 @@ def _check_deep_verification(
 
 
 def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
+    # The job wal-lag measures what the status has just measured again, so its last failure may be over.
+    wal_is_current = bool(facts.continuous) and not any(status.problem for status in facts.continuous)
     for job in facts.jobs:
-        yield from _check_job(facts.now, job)
+        yield from _check_job(facts.now, replace(job, failing=False) if job.kind == WAL_LAG and wal_is_current else job)
     for drill in facts.drills:
         text, hint = f"the last drill {drill.scenario} ", f"drkit drill run {drill.scenario}"
         if drill.outcome == LOST:

@@ -122,7 +122,7 @@ class World:
             deletion.wait_until_finished()
 
     def _servers(self) -> list[hcloud.servers.BoundServer]:
-        return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=0.2).servers.get_all()
+        return hcloud.Client(self.api.token, self.api.endpoint, poll_interval=1).servers.get_all()
 
     def kubectl(self, *words: str, stdin: str = "") -> str:
         name = next(str(server.name) for server in self._servers() if str(server.name).startswith("server-1"))

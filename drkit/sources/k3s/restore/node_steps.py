@@ -11,7 +11,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.text_format import join_host_port
-from drkit.common.values import Timestamp
+from drkit.common.values import Ref, Timestamp
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
@@ -166,11 +166,12 @@ class RemoveStaleObjects(Step):
         cluster_api.require_restored_datastore(api, request.backup_time)
         cleanup = cluster_api.remove_stale_objects(api, request)
         for volume in cleanup.lost:
-            if (volume.namespace, volume.claim) not in request.restored_claims:
+            claim = Ref(volume.namespace, volume.claim)
+            if claim not in request.restored_claims and not context.config.is_own_claim(claim):
                 users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
-                call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
-        for claim, reason in cleanup.refused.items():
-            call.partial(claim, reason=reason, retry="fix the claim's manifest, delete the claim, and create it again")
+                call.warn(f"the volume {claim} will be empty{users}")
+        for name, reason in cleanup.refused.items():
+            call.partial(name, reason=reason, retry="fix the claim's manifest, delete the claim, and create it again")
         for message in cleanup.warnings:
             call.warn(message)
         for cluster in context.plan.pending.clusters:
