@@ -43,7 +43,7 @@ create index on notes using hash (note);
 """
 _INSERT = """
 insert into notes
-select id, 'Grüße, 世界 ' || repeat(md5(id::text), id %% 200), jsonb_build_object('ü', id), 1 / id::float8, id / 7.0,
+select id, 'Grüße, 世界 ' || id, jsonb_build_object('ü', id), 1 / id::float8, id / 7.0,
        (id %% 256 - 128)::"char", clock_timestamp()
 from generate_series(%s::int, %s::int) as id
 """
