@@ -123,7 +123,7 @@ def test_wal_of_the_other_architecture_is_recovered(
         until(lambda: source.execute(archived, [lsn]).rowcount, 600, 1)
     container.kill()
 
-    assert "compared 1 of 1 tables" in site.run("verify", "--deep").err
+    assert "read all tables" in site.run("verify", "--deep").err
     assert "shop: recovered to" in site.run("restore", "--to", "spare").err
     with site.connect("restored") as restored:
         restored.execute("set timezone = UTC")
