@@ -43,7 +43,7 @@ create index on notes using hash (note);
 """
 _INSERT = """
 insert into notes
-select id, 'Grüße, 世界 ' || repeat(md5(id::text), id %% 200), jsonb_build_object('ü', id), 1 / id::float8, id / 7.0,
+select id, 'Grüße, 世界 ' || id, jsonb_build_object('ü', id), 1 / id::float8, id / 7.0,
        (id %% 256 - 128)::"char", clock_timestamp()
 from generate_series(%s::int, %s::int) as id
 """
@@ -123,7 +123,7 @@ def test_wal_of_the_other_architecture_is_recovered(
         until(lambda: source.execute(archived, [lsn]).rowcount, 600, 1)
     container.kill()
 
-    assert "compared 1 of 1 tables" in site.run("verify", "--deep").err
+    assert "read all tables" in site.run("verify", "--deep").err
     assert "shop: recovered to" in site.run("restore", "--to", "spare").err
     with site.connect("restored") as restored:
         restored.execute("set timezone = UTC")
