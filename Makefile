@@ -57,6 +57,7 @@ test-slow: setup ## run what CI runs after `make test`
 test-hours: setup ## run what CI does not run
 	@tools/engine
 	@$(PYTEST) --junit-xml=build/$@.xml --stage=hours
+	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)

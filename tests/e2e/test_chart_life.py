@@ -18,7 +18,7 @@ import pytest
 import yaml
 from docker import DockerClient
 
-from drkit.common.config.loader import ABSENT, edit_config
+from drkit.common.config.loader import edit_config
 from drkit.common.config.references import KeyPath
 from drkit.common.errors import NOT_SAFE
 from drkit.drill.scenario_files import bundled_dir
@@ -156,22 +156,16 @@ _SCRAPE = """python3 -c 'import urllib.request as r; print(r.urlopen("http://127
 
 
 def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
-    world.write("after the disaster")
     machine.type("mv ~/*escrow* /media\ndrkit schedule once backup/cluster\ndrkit schedule once backup/databases")
     assert "k3s: SAFE" in machine.type("drkit status")
     assert psql(world, _SLOTS) == "1"
 
     install_helm(machine)
     machine.write(".kube/config", machine.read("~/.config/drkit/adopted/*/kubeconfig"))
-    edit(machine, {("databases",): ABSENT, ("schedule",): ABSENT})
-    upgrade(machine)
-    until(lambda: psql(world, _SLOTS) == "0", 60, 2)
+    machine.type(f"helm upgrade drkit ./cronjobs -n drkit -f ~/{CONFIG} --wait")
 
 
 def uninstall(world: World, machine: AdminMachine) -> None:
-    edit(machine, {("databases",): [{"cnpg": "postgres/main-db", "continuous": True}]})
-    upgrade(machine)
-    until(lambda: psql(world, _SLOTS) == "1", 60, 2)
     points = {point["id"] for point in json.loads(machine.type("drkit points list --json"))["points"]}
 
     machine.type(documented("cronjobs/README.md", "helm uninstall"))

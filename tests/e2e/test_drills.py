@@ -70,7 +70,6 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     }
 
 
-@pytest.mark.slow
 @pytest.mark.real
 def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
     before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 from cronsim import CronSim
@@ -211,6 +211,7 @@ class DueRun:
     count: int
 
 
+@lru_cache  # the scheduler asks every second
 def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
     """Return the first due time after ``moment``, in UTC."""
     return next(_iter_due_times(times, moment))

@@ -100,6 +100,7 @@ class WalPrimary:
     sources: Callable[[], dict[str, str]] = dict
     image: str = ""
     restored_by: str = ""
+    heartbeat_seconds: float = HEARTBEAT_SECONDS
     login_hint: str = "the role needs the REPLICATION attribute and a replication line in pg_hba.conf"
     volume_bytes: int | None = None
     """The size of the volume that holds the WAL, if known."""
@@ -255,7 +256,7 @@ class WalPrimary:
         clock, since = self._read_clock(session), time.monotonic()
 
         def run() -> None:
-            if stopped.wait(HEARTBEAT_SECONDS):
+            if stopped.wait(self.heartbeat_seconds):
                 return
             with suppress(psycopg.Error, ValueError, OSError), _connect_for_replication(dsn) as connection:
                 while not stopped.is_set():
@@ -265,7 +266,7 @@ class WalPrimary:
                     with reporting:
                         if not stopped.is_set():
                             report(Heartbeat(time=asked, lsn=parse_lsn(position)))
-                    stopped.wait(HEARTBEAT_SECONDS)
+                    stopped.wait(self.heartbeat_seconds)
 
         threading.Thread(target=run, name="heartbeats", daemon=True).start()
         try:

@@ -12,7 +12,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -45,7 +45,9 @@ _STALL_SECONDS = 300.0
 _MIN_FREE_BYTES = 512 * 1024**2
 _CONFIRM_SECONDS = 10.0
 _RETRY_SECONDS = 5.0
-_POLL_SECONDS = 0.2
+_POLL_SECONDS, _IDLE_POLL_SECONDS = 0.2, 0.5
+_POD_HEARTBEAT_SECONDS = 3.0
+"""No restore reads the spool of a pod, so frequent heartbeats would only cost a percent of a core."""
 _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
 """Matches "requested WAL segment … has already been removed" in any language: other messages quote file names."""
 
@@ -145,7 +147,7 @@ class WalArchiver:
         poll(
             lambda: request.exists() or (receiver and (receiver.child.poll() is not None or self._disk_is_full())),
             seconds=_RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic(),
-            interval=_POLL_SECONDS,
+            interval=_IDLE_POLL_SECONDS,
         )
         if requested := request.exists():
             request.unlink()
@@ -196,6 +198,8 @@ class WalArchiver:
         self.close()
         self._archive.signer()
         primary = self._connection.enter_context(self._stream.connect())
+        if self._archive.config.is_in_pod:
+            primary = replace(primary, heartbeat_seconds=_POD_HEARTBEAT_SECONDS)
         with primary.session() as session:
             acknowledged = primary.create_slot(session)
         self.spool.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
