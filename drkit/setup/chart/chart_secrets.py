@@ -49,7 +49,7 @@ def update_secrets(file: Path) -> bool:
     """Create or update the namespace and the Secrets. Restart the Deployment's pod and return True if they changed.
 
     Raises:
-        PreflightFailed: no escrow bundle was exported.
+        PreflightFailed: no escrow bundle was exported, or the cluster is a restored one that is not adopted.
         ConfigurationError: a key cannot be read, or a pod could not use it.
         SourceFailed: the API does not respond, or denies the access.
     """
@@ -57,10 +57,12 @@ def update_secrets(file: Path) -> bool:
     release, prefix = ChartRelease.of(config), chart_settings(config).secret_prefix
     paths = {group: release.path("secrets", f"{prefix}-{group}") for group in GROUPS}
     stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
+    restore, stored_setup = query_restore_id(release.api), base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
+    if restore != config.cluster.restored_by and stored_setup and json.loads(stored_setup)["restore"] != restore:
+        # New Secrets would start its pods.
+        raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
     delegated = base64.b64decode(stored["databases"].get(DATABASES_SIGNING_KEY, ""))
-    groups = collect_secrets(
-        file, cluster_machines(config.cluster, release.api), query_restore_id(release.api), delegated
-    )
+    groups = collect_secrets(file, cluster_machines(config.cluster, release.api), restore, delegated)
 
     namespace = _manifest("Namespace", release.namespace, labels=_RESTRICTED)
     release.api.apply(f"/api/v1/namespaces/{release.namespace}", namespace, dry_run=False)

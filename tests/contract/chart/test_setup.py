@@ -80,7 +80,11 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
     cronjob_pod.wait_for_adoption(machine.file, log)
     assert not log.lines
 
+    update_secrets(machine.file)
     api.add(CONFIG_MAPS, {"metadata": {"name": RESTORE_RECORD, "namespace": "kube-system"}, "data": {"restore": "r1"}})
+    with pytest.raises(PreflightFailed, match="is not adopted"):
+        update_secrets(machine.file)
+    update_config(machine.file, {("cluster", "restored_by"): "r1"})
     update_secrets(machine.file)
     api.requests.clear()
     api.fail("configmaps", status=status, times=2 if status else 0)
