@@ -34,6 +34,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 CONFIG = ".config/drkit/drkit.yaml"
+JOBS = ("backup-cluster", "backup-databases", "verify-deep", "prune")
 DRILLS = ("worker-down", "worker-with-primary-down", "control-plane-down")
 MAX_IDLE_BYTES = 150e6
 _PATCH = {
@@ -51,8 +52,8 @@ def test_life_in_the_cluster(world: World) -> None:
     machine = install_from_the_readme(world)
     turn_everything_on(world, machine)
     await_scheduled_jobs(world)
-    lose_a_patch(world)
     await_drills(world, machine)
+    lose_a_patch(world)
     read_status_with_only_a_kubeconfig(world, machine)
 
     world.write("before the disaster")
@@ -87,16 +88,14 @@ def install_from_the_readme(world: World) -> AdminMachine:
 
 
 def turn_everything_on(world: World, machine: AdminMachine) -> None:
-    """Add WAL archiving, a patch and drills, and let every CronJob be due in a moment."""
+    """Add WAL archiving, a patch and drills, and let the CronJobs become due."""
     for name in DRILLS:
         scenario = yaml.safe_load((bundled_dir() / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
         scenario["faults"][0]["duration"] = 5
         machine.write(
             f".config/drkit/chaos/{name}.yaml", json.dumps(scenario | {"steady": {"for": 5}, "expect": []}).encode()
         )
-    now, later = (
-        f"{time:%-M %-H} * * *" for time in (datetime.now(UTC) + timedelta(minutes=ahead) for ahead in (2, 3))
-    )
+    now = f"{datetime.now(UTC):%-M %-H} * * *"
     drills = {"allow": list(DRILLS), "watchdog": "server-1", "cooldown": 0}
     drills["address"] = world.lab["load_balancer"]["address"]
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
@@ -104,17 +103,22 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
     changes[("patches",)] = [_PATCH]
     changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
-    changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": later}
+    changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": now}
     edit(machine, changes)
-    world.inbox.sent.clear()
     upgrade(machine)
+    world.inbox.sent.clear()
+    # Their time has passed during the upgrade. Kubernetes catches up on a run that was due after the last one.
+    last_run = json.dumps({"status": {"lastScheduleTime": f"{datetime.now(UTC) - timedelta(hours=12):%FT%TZ}"}})
+    for name in (*JOBS, "drills"):
+        world.kubectl(
+            "-n", "drkit", "patch", f"cronjob/drkit-{name}", "--subresource=status", "--type=merge", "-p", last_run
+        )
 
 
 def await_scheduled_jobs(world: World) -> None:
-    for name in ("backup-cluster", "backup-databases", "verify-deep", "prune"):
-        until(lambda: job_outcome(world, name), _JOB_SECONDS, 3)  # noqa: B023 - called at once
-        assert job_outcome(world, name) == "Complete", logs(world, name)
-    until(lambda: [request.path for request in world.inbox.sent].count("/ping") >= 2, 30, 1)
+    for name in JOBS:
+        assert await_job(world, name) == "Complete", logs(world, name)
+    until(lambda: [request.path for request in world.inbox.sent].count("/ping") >= 2, _JOB_SECONDS, 1)
 
 
 def lose_a_patch(world: World) -> None:
@@ -126,8 +130,8 @@ def lose_a_patch(world: World) -> None:
 
 
 def await_drills(world: World, machine: AdminMachine) -> None:
-    until(lambda: job_outcome(world, "drills"), 2 * _JOB_SECONDS, 5)
-    until(lambda: job_outcome(world, "drills-away"), _JOB_SECONDS, 5)
+    for name in ("drills", "drills-away"):
+        await_job(world, name)
     nodes = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod["spec"]["nodeName"] for pod in pods(world)}
     assert nodes.pop("drills-away").startswith("agent-")
     assert set(nodes.values()) == {"server-1"}
@@ -210,6 +214,11 @@ def job_outcome(world: World, component: str) -> str:
     except subprocess.CalledProcessError:
         return ""
     return next((outcome for outcome in ("Failed", "Complete") if outcome in types), "")
+
+
+def await_job(world: World, component: str) -> str:
+    until(lambda: job_outcome(world, component), 2 * _JOB_SECONDS, 8)
+    return job_outcome(world, component)
 
 
 def logs(world: World, component: str) -> str:
