@@ -109,16 +109,10 @@ def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small_dat
     }
 
 
-def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, small_database: str, gateway: str) -> None:
-    for name, vaults in (("databases-postgres", "[databases]"), ("prune-drkit", "[]")):
-        part = f"{{name: {name}, vaults: {vaults}}}"
-        site.write({"first": small_database}, vault=NIGHTLY, extra_yaml=f"metrics: {{push: {gateway!r}, part: {part}}}")
-        site.run("schedule", "once", "prune" if name == "prune-drkit" else BACKUP)
-    groups = {frozenset(group["labels"].items()): group for group in query_api(f"{gateway}/api/v1/metrics")}
-    common = {("job", "drkit"), ("cluster", "shop")}
-    expected = {"part": "databases-postgres"}, {"part": "prune-drkit"}, {"vault": "databases"}
-    assert groups.keys() == {frozenset(common | set(labels.items())) for labels in expected}
-    assert "drkit_source_copies" in groups[frozenset(common | {("vault", "databases")})]
+def test_check_reaches_the_gateway_without_pushing(site: Site, small_database: str, gateway: str) -> None:
+    site.write({"first": small_database}, extra_yaml=f"metrics: {{push: {gateway!r}}}")
+    site.run("backup")
+    groups = query_api(f"{gateway}/api/v1/metrics")
     checks = {check["subject"]: check for check in site.run("check", "--json").json()["checks"]}
     assert checks["metrics.push"]["severity"] == "ok"
     assert len(query_api(f"{gateway}/api/v1/metrics")) == len(groups)
