@@ -223,7 +223,7 @@ class TwoTenants:
     def __init__(self, site: Site, program: str, script: str) -> None:
         self.pod, self.program, self.script = LocalPod(site.postgres, site.path), program, script
 
-    def pages(self, _: str) -> Iterator[Object]:
+    def pages(self, _path: str, **_: str) -> Iterator[Object]:
         """List no clusters beyond the configured ones."""
         yield {"items": []}
 

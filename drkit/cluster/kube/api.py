@@ -240,9 +240,9 @@ def get_if_exists(api: KubeApi, path: str) -> Object | None:
         raise
 
 
-def list_items(api: KubeApi, path: str) -> list[Object]:
-    """Return the items of all pages of a list."""
-    return [item for page in api.pages(path) for item in page["items"]]
+def list_items(api: KubeApi, path: str, *, selector: str = "") -> list[Object]:
+    """Return the items of all pages of a list, or those that match a label selector."""
+    return [item for page in api.pages(path, selector=selector) for item in page["items"]]
 
 
 def list_if_served(api: KubeApi, path: str) -> Iterator[Object]:

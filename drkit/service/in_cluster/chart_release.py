@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, get_if_exists
+from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, get_if_exists, list_items
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.views.pod_view import PodView
@@ -171,4 +171,4 @@ class ChartRelease:
 def _list(api: KubeClient, path: str, component: str) -> list[Object]:
     labels = DRKIT_LABELS | ({COMPONENT_LABEL: component} if component else {})
     selector = ",".join(f"{key}={value}" for key, value in labels.items())
-    return [item for page in api.pages(path, selector=selector) for item in page["items"]]
+    return list_items(api, path, selector=selector)

@@ -9,11 +9,10 @@ import os
 import time
 from collections.abc import Iterator
 
-from drkit.common import state
 from drkit.common.state_files import StateFile
 from drkit.common.values import Value
 from drkit.service.monitor.job_events import JobEvent
-from drkit.vault.points.archive_names import slug
+from drkit.service.schedule.job_queue import schedule_dir
 
 
 class StartedJob(Value):
@@ -27,7 +26,7 @@ class EventSpool:
     """A directory with one file for each event."""
 
     def __init__(self, cluster: str) -> None:
-        self._directory = state.state_dir() / "schedule" / slug(cluster) / "events"
+        self._directory = schedule_dir(cluster) / "events"
 
     def add(self, event: JobEvent | StartedJob) -> None:
         self._file(f"{time.time_ns()}-{os.getpid()}.json").write(event)

@@ -22,6 +22,11 @@ from drkit.vault.points.archive_names import slug
 _POLL_SECONDS = 0.2
 
 
+def schedule_dir(cluster: str) -> Path:
+    """Return the directory with the records, the queue and the events of a cluster's jobs."""
+    return state.state_dir() / "schedule" / slug(cluster)
+
+
 class JobTicket(Value):
     """A job's place in the queue. One with times is a reservation, which needs no process."""
 
@@ -35,7 +40,7 @@ class JobQueue:
     """The queue of one cluster's jobs."""
 
     def __init__(self, cluster: str) -> None:
-        self._directory = state.state_dir() / "schedule" / slug(cluster) / "queue"
+        self._directory = schedule_dir(cluster) / "queue"
         self._reservation = _ticket_file(self._directory / "0.json")
 
     @contextmanager

@@ -16,7 +16,7 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
-from drkit.service.schedule.job_queue import JobQueue
+from drkit.service.schedule.job_queue import JobQueue, schedule_dir
 from drkit.service.schedule.jobs import (
     CronSchedule,
     DueRun,
@@ -182,7 +182,7 @@ class JobStore:
     """The records of one cluster's jobs. One that cannot be written is kept in memory."""
 
     def __init__(self, cluster: str, log: Log) -> None:
-        self._directory = state.state_dir() / "schedule" / archive_names.slug(cluster)
+        self._directory = schedule_dir(cluster)
         self._log = log
         self._unsaved: dict[str, JobRecord] = {}
 

@@ -55,7 +55,7 @@ def update_secrets(file: Path) -> bool:
     """
     config = load_config(file)
     release, prefix = ChartRelease.of(config), chart_settings(config).secret_prefix
-    paths = {group: release.path("secrets", f"{prefix}-{group}") for group in GROUPS}
+    paths = {group: release.path("secrets", f"{prefix}-{group}") for group in ("setup", "databases")}
     stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
     restore, stored_setup = query_restore_id(release.api), base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
     if restore != config.cluster.restored_by and stored_setup and json.loads(stored_setup)["restore"] != restore:
