@@ -124,5 +124,5 @@ def test_which_gaps_fail_a_suite(suite: str, verdicts: list[Verdict], state: str
     gap = SkippedScenario(scenario="disk-full", reason="why", state=state)
     total = SuiteResult(suite=suite, verdicts=tuple(verdicts), not_run=(gap,))
     assert total.exit_code == status
-    assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "why", "state": state}]
+    assert to_document(total)["not_run"] == [{"scenario": "disk-full", "reason": "why", "state": state, "moved": ""}]
     assert render_suite(total)[-1].split() == ["disk-full", state, "–", "why"]
