@@ -14,6 +14,7 @@ STATE_CLAIM = "drkit-state"
 
 Label = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$")]
 """An RFC 1123 label."""
+Image = Annotated[str, Field(pattern=r"^[a-z0-9][A-Za-z0-9._/:@-]*$")]
 Size = Annotated[str, Field(pattern=r"^[1-9]\d{0,5}[MGT]i$")]
 
 
@@ -22,7 +23,7 @@ class KubernetesConfig(Model):
 
     namespace: Label = "drkit"
     """The namespace of the release and its Secrets. Use it for nothing else."""
-    image: str = Field(default=f"drkit:{__version__}", pattern=r"^[a-z0-9][A-Za-z0-9._/:@-]*$")
+    image: Image = f"drkit:{__version__}"
     """The pods' image. A name without a slash is never pulled: ``make push-image`` copies it to the nodes."""
     image_pull_secrets: list[str] = []
     """The Secrets for a private registry."""

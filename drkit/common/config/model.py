@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, PrivateAttr, model_validator
 from drkit.common.config.command_section import CommandSourceConfig, VerifyConfig
 from drkit.common.config.failover_section import FailoverConfig
 from drkit.common.config.job_sections import MetricsConfig, ScheduleConfig
-from drkit.common.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
+from drkit.common.config.kubernetes_section import STATE_CLAIM, Image, KubernetesConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
 from drkit.common.config.sections import (
     CLUSTER,
@@ -43,9 +43,9 @@ from drkit.common.config.sections import (
     Target,
     VaultConfig,
     VaultName,
-    VolumeSelector,
 )
 from drkit.common.config.time_formats import Seconds
+from drkit.common.config.volume_section import VolumeSelector
 from drkit.common.values import Ref
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
@@ -67,6 +67,8 @@ class Config(Model):
     """Databases outside the cluster, and options for CloudNativePG clusters, which are found automatically."""
     volumes: list[VolumeSelector] = []
     """The PersistentVolumeClaims whose files are backed up."""
+    volume_image: Image | None = None
+    """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else each node's own Borg."""
     skip_volumes: list[str] = []
     """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
     command_sources: list[CommandSourceConfig] = []
@@ -112,6 +114,16 @@ class Config(Model):
     def is_remote_control(self) -> bool:
         """Whether the Helm chart runs the jobs and keeps their history, and this process is outside the cluster."""
         return self.kubernetes is not None and not self.is_in_pod
+
+    @property
+    def volume_job_image(self) -> str | None:
+        """The image of the Jobs that read and fill volumes, if any."""
+        return self.volume_image or (self.kubernetes.image if self.kubernetes else None)
+
+    @property
+    def volume_job_namespace(self) -> str:
+        """The namespace of those Jobs. They mount directories of the nodes, which no other pod of drkit may do."""
+        return f"{(self.kubernetes or KubernetesConfig()).namespace}-volumes"
 
     @property
     def derived_vaults(self) -> Mapping[str, str]:

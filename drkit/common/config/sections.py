@@ -67,6 +67,8 @@ class VaultSsh(Model):
     """The private key, ideally restricted to ``borg serve --append-only``. Default: OpenSSH's keys."""
     prune_key: Path | None = None
     """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
+    volume_key: Path | None = None
+    """A key that can only append to the volumes' repositories. Without it, their data passes through this machine."""
     known_hosts: Path | None = None
     """The file with the vault's host key. Default: ``~/.ssh/known_hosts``."""
     jump: str | None = None
@@ -250,27 +252,6 @@ Database = Annotated[
     Annotated[CnpgDatabase, Tag("cnpg-database")] | Annotated[DsnDatabase, Tag("dsn-database")],
     Discriminator(_database_tag),
 ]
-
-
-class VolumeSelector(Model):
-    """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
-
-    claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
-    """One PersistentVolumeClaim, as ``NAMESPACE/NAME``."""
-    namespace: str | None = Field(default=None, min_length=1)
-    """Selects the claims of this namespace, instead of ``claim``."""
-    labels: dict[str, str] = {}
-    """Limits ``namespace`` to the claims that have all these labels."""
-    optional: bool = False
-    """If the claim is deleted, report that as shrinkage instead of failing every backup."""
-    vaults: VaultNames = [CLUSTER]
-    """The vaults that each store a copy of the files."""
-
-    @model_validator(mode="after")
-    def _require_claim_or_namespace(self) -> Self:
-        if (self.claim is None) == (self.namespace is None) or (self.claim is not None and self.labels):
-            raise ValueError("expected {claim: NAMESPACE/NAME}, or {namespace: NAME} with or without labels")
-        return self
 
 
 LOCAL_WATCHDOG = "local"

@@ -22,7 +22,7 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.common import process
-from drkit.common.config.sections import VolumeSelector
+from drkit.common.config.volume_section import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll

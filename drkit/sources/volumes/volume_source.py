@@ -10,7 +10,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, list_items
 from drkit.cluster.nodes.node import Node
-from drkit.common.config.sections import VolumeSelector
+from drkit.common.config.volume_section import VolumeSelector
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.config.sections import VolumeSelector
+from drkit.common.config.volume_section import VolumeSelector
 from drkit.sources.volumes.volume_archive import nested_mounts_command
 from drkit.sources.volumes.volume_source import volume_sources
 from tests.contract.restore.test_volume_round_trip import Cluster

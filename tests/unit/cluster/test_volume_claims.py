@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object
-from drkit.common.config.sections import VolumeSelector
+from drkit.common.config.volume_section import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
