@@ -3,6 +3,8 @@
 Vaults are written in parallel. A source with several vaults is read once per vault, so a stalled or lost vault cannot
 delay or corrupt the others, and each copy has its own fingerprint. Nothing counts as backed up until its descriptor
 is stored.
+
+Linked sources are transferred first. If that takes long, the other sources get incomplete points in the meantime.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from drkit.backup.descriptor_budget import make_room
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.sealing import Seal, review_point
 from drkit.backup.store_sources import VaultWriter
+from drkit.backup.transfer_sources import start_transfers
 from drkit.common import process
 from drkit.common.clock import Clock, format_timestamp
 from drkit.common.config.model import Config
@@ -39,6 +42,7 @@ from drkit.vault.vault import VaultListing
 _MAX_WARNINGS = 500
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)
+FIRST_INTERIM_SECONDS, _NEXT_INTERIM_SECONDS = 1800.0, 86400.0
 
 
 @dataclass(frozen=True)
@@ -73,7 +77,7 @@ def create_point(
     warnings: Sequence[str] = (),
     before_undo: bool = False,
 ) -> BackupOutcome:
-    """Lock and open the vaults, store every source, and seal the recovery point.
+    """Store every source, and seal the recovery point.
 
     Raises:
         BackupFailed: every source failed; nothing was sealed.
@@ -82,7 +86,41 @@ def create_point(
         WrongKey: a passphrase or the signing key is wrong.
         Interrupted: a signal arrived; the stored archives were removed.
     """
-    config, vaults = site.config, {name: site.vaults[name] for source in sources for name in source.vaults}
+
+    def seal_point() -> BackupOutcome:
+        results = transfers.results()
+        by_vault = {
+            name: [results.get((source.name, name), source) for source in sources if name in source.vaults]
+            for name in dict.fromkeys(name for source in sources for name in source.vaults)
+        }
+        return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, before_undo=before_undo)
+
+    with start_transfers(site, sources, clock, reporter) as transfers:
+        seconds = None if before_undo else FIRST_INTERIM_SECONDS
+        while not transfers.wait(seconds):
+            seconds = _NEXT_INTERIM_SECONDS
+            reporter.note("sealing a recovery point without the transfers that are still running")
+            try:
+                seal_point()
+            except Interrupted:
+                process.stop_all()
+                raise
+            except DrkitError as error:
+                reporter.warn(error.message_with_hint)
+    return seal_point()
+
+
+def _store_and_seal(
+    site: Site,
+    sources: Mapping[str, Sequence[Source]],
+    clock: Clock,
+    reporter: Reporter,
+    uncovered: Sequence[UncoveredVolume],
+    warnings: Sequence[str],
+    *,
+    before_undo: bool,
+) -> BackupOutcome:
+    config, vaults = site.config, {name: site.vaults[name] for name in sources}
     with (
         site.lock_vaults(vaults, "drkit backup", reporter),
         closing(_NewPoint(site, sources, clock, reporter)) as point,
@@ -108,9 +146,9 @@ def _may_create_key(config: Config, ready: Iterable[PreparedVault]) -> bool:
 
 
 class _NewPoint:
-    """A recovery point while it is written. The caller must ``close`` it."""
+    """A recovery point while it is written. ``sources`` are by vault. The caller must ``close`` it."""
 
-    def __init__(self, site: Site, sources: Sequence[Source], clock: Clock, reporter: Reporter) -> None:
+    def __init__(self, site: Site, sources: Mapping[str, Sequence[Source]], clock: Clock, reporter: Reporter) -> None:
         self._config, self._cluster, self._vaults = site.config, site.slug, site.vaults
         self._sources = sources
         self._clock = clock
@@ -137,19 +175,18 @@ class _NewPoint:
     def _begin(self, created: datetime) -> None:
         """Choose the point id and start preparing the first archives while the vaults are opened."""
         self._created, self._id = created, archive_names.new_point_id(created)
-        sources = self._sources
-        source_locks = {source.name: Lock() for source in sources}
+        source_locks = {source.name: Lock() for sources in self._sources.values() for source in sources}
         self._writers = {
             name: VaultWriter(
                 self._vaults[name],
                 self._id,
-                [source for source in sources if name in source.vaults],
+                sources,
                 source_locks,
                 self._clock,
                 self._reporter,
                 config=self._config,
             )
-            for name in dict.fromkeys(name for source in sources for name in source.vaults)
+            for name, sources in self._sources.items()
         }
         for writer in self._writers.values():
             writer.prepare_first()
@@ -184,12 +221,10 @@ class _NewPoint:
     def store_sources(
         self, ready: Mapping[str, PreparedVault], failed: Mapping[str, DrkitError]
     ) -> tuple[SourceEntry, ...]:
-        sources = self._sources
         entries = [
-            self._writers[name].report_failure(source, failed[name])
-            for source in sources
-            for name in source.vaults
-            if name in failed
+            self._writers[name].report_failure(source, error)
+            for name, error in failed.items()
+            for source in self._sources[name]
         ]
         with ThreadPoolExecutor(max_workers=len(ready), thread_name_prefix="vault") as pool:
             futures = [pool.submit(self._writers[name].store_all) for name in ready]
@@ -201,7 +236,7 @@ class _NewPoint:
                 raise
         warnings = [warning for writer in self._writers.values() for warning in writer.warnings]
         self._warnings += dict.fromkeys(warnings)
-        vault_order = {source.name: list(source.vaults) for source in sources}
+        vault_order = {source.name: list(source.vaults) for sources in self._sources.values() for source in sources}
         return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
 
     def describe(

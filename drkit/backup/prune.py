@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
+from drkit.backup.linked_repositories import prune_linked
 from drkit.backup.survey_vaults import VaultSurvey, damage_error, survey_vaults
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
@@ -67,6 +68,8 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
             for name, result in results.items():
                 listed_elsewhere = {point.id for point in points if point.vaults.keys() - {name}}
                 _remove_points(site, survey, name, result.removed, listed_elsewhere, now, reporter)
+    if not plan:
+        prune_linked(site, points, {name: result.removed for name, result in results.items()}, now, reporter)
     for name, archives in expired.items():
         results[name] = results[name].replace(removed=[*results[name].removed, *archives])
     return PruneReport(plan=plan, vaults=results)
@@ -96,6 +99,7 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
         for vault in site.vaults:
             if vault in point.vaults or point.copies_in(vault):
                 _remove_points(site, survey, vault, [point_id], {other.id for other in points}, now, reporter)
+    prune_linked(site, survey.catalog.points, {vault: [point_id] for vault in site.vaults}, now, reporter)
     return point_id
 
 

@@ -38,6 +38,7 @@ from drkit.common.errors import (
 from drkit.common.progress import Reporter, Task, unexpected_error
 from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.sources.kinds import kind_of
+from drkit.steps.linked_source import TransferredSource
 from drkit.steps.source import Details, Source
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
@@ -233,9 +234,8 @@ class VaultWriter:
             return
         shares = split_in_proportion(stored.added, [len(small.content) for small in sources])
         for (path, small), added in zip(by_path.items(), shares, strict=True):
-            self._entries[small.source.name] = self._describe(
-                small.source, small.details, small.started, small.ended
-            ).replace(
+            source = small.source
+            entry = self._describe(source, small.details, small.started, small.ended).replace(
                 archive=stored.archive.name,
                 archive_id=stored.archive.archive_id,
                 path=path,
@@ -243,6 +243,7 @@ class VaultWriter:
                 sha256=hashlib.sha256(small.content).hexdigest(),
                 added=added,
             )
+            self._entries[source.name] = source.complete(entry) if isinstance(source, TransferredSource) else entry
 
     def _store_files_with_retry(self, files: Mapping[str, bytes]) -> StoredFiles:
         try:

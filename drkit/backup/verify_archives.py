@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from drkit.backup import read_log
+from drkit.backup.linked_repositories import due_share, entries_by_repository, last_shares
 from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -34,7 +35,7 @@ from drkit.steps.finding_log import FindingLog
 from drkit.steps.source_kind import VerifyCall
 from drkit.steps.trial_restore import is_unrestored, not_restored, try_restore
 from drkit.vault.points import archive_names, signing
-from drkit.vault.points.archive_reader import discard, stream_archive
+from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog, cache_comment, open_descriptor, read_catalog, read_descriptor_text
 from drkit.vault.points.descriptor import (
     CHECKSUMS,
@@ -211,6 +212,10 @@ class VerifyRun:
         if descriptor is not None:
             sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
             self._read_archives(point, sources, descriptor.label)
+            for source in (source for source in sources if source.linked and self._intact.get(source.location)):
+                label = descriptor.label(source)
+                with self._track_read(point, source, label), self._reporter.task(f"reading {label}") as task:
+                    kind_of(source).read(self._vaults[source.vault], source, task)
         intact = [copy for copy in point.copies if self._intact.get(copy.location)]
         if (
             not self._report_unconfigured_vaults(point.sources)
@@ -245,9 +250,26 @@ class VerifyRun:
                 self._read_point_in_vault(point, vault)
                 if len(self.access_errors) > errors_before:
                     break
+            for repository, entries in entries_by_repository(catalog.points, vault).items():
+                self._read_share(repository, entries, period - read_log.lead_time(self._config.schedule))
             reads = read_log.last_reads(catalog.points, vault, read_log.load_read_log(cluster), self._clock.now())
             covered[vault] = read_log.measure_coverage(reads, now, period)
         return covered
+
+    def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
+        """Read the share of a linked repository that is due. After damage, the same share is due again."""
+        newest, now, log = entries[0], self._clock.now(), last_shares(self._config.cluster.name)
+        share = due_share(log.read().get(repository), now, cycle, newest.size)
+        subject = f"repository of {newest.name} in vault {newest.vault}"
+        before = len(self.findings.problems)
+        with (
+            self._collect_or_skip(subject) as messages,
+            self._reporter.task(f"reading {share.share:.0%} of the {subject}") as task,
+        ):
+            result = kind_of(newest).read_share(self._vaults[newest.vault], entries, share, task)
+            messages.extend(f"the archive {name} is missing or was replaced" for name in result.missing)
+            log.write({**log.read(), repository: now})
+        self._tolerated_problems += len(self.findings.problems) - before
 
     def _read_point_in_vault(self, point: Point, vault: str) -> None:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
@@ -281,7 +303,7 @@ class VerifyRun:
         if not sources:
             return
         vaults = ", ".join(sorted({source.vault for source in sources}))
-        done, total = [0] * len(sources), sum(source.size for source in sources)
+        done, total = [0] * len(sources), sum(source.file_size for source in sources)
         abandoned = threading.Event()
 
         def count(index: int, block: bytes) -> None:
@@ -417,5 +439,5 @@ def _restore_or_read(call: VerifyCall) -> list[Finding]:
     else:
         found = try_restore(partial(kind_of(call.entry).verify, call), call.config.stall_seconds(call.entry.size))
     if any(map(is_unrestored, found)):
-        stream_archive(call.vault, call.entry, discard, call.task)
+        kind_of(call.entry).read(call.vault, call.entry, call.task)
     return found

@@ -83,6 +83,20 @@ class ItemState(NamedTuple):
     digest: object = None
 
 
+class RepositoryShare(NamedTuple):
+    """A range of the chunks in a linked repository, in fractions of all. It wraps around at 1."""
+
+    start: float
+    share: float
+
+
+class ShareResult(Value):
+    """The bytes that were read of a linked repository, and its archives that are missing or were replaced."""
+
+    bytes: int = 0
+    missing: list[str] = []
+
+
 @dataclass(frozen=True)
 class SourceSuggestion:
     """Why a source should be added, and the keys of drkit.yaml that add it."""
@@ -108,7 +122,7 @@ class SourceKind(Generic[D]):
     follows_postgres: ClassVar[bool] = False
     """Whether it implements ``verify_upgrade``."""
     reads_to_list: ClassVar[bool] = False
-    """Whether ``list_items`` reads the entire archive."""
+    """Whether ``list_items`` reads from the vault."""
     needs_cluster: ClassVar[bool] = True
     """Whether the kind can only be restored to a target that is a cluster."""
     spans_namespaces: ClassVar[bool] = False
@@ -181,8 +195,18 @@ class SourceKind(Generic[D]):
             PreflightFailed: this machine cannot restore the source. Like any other error, it makes the source
                 "read, not restored": see ``trial_restore.py``.
         """
-        stream_archive(call.vault, call.entry, discard, call.task)
+        self.read(call.vault, call.entry, call.task)
         return ()
+
+    def read(self, vault: Vault, entry: SourceEntry, task: Task) -> None:
+        """Read all of a source, and raise ``VerificationFailed`` unless it is what the descriptor signs."""
+        stream_archive(vault, entry, discard, task)
+
+    def read_share(
+        self, vault: Vault, entries: Sequence[SourceEntry], share: RepositoryShare, task: Task
+    ) -> ShareResult:
+        """Read a share of the linked repository that has these backups, newest first. Raises as ``read`` does."""
+        return ShareResult()
 
     def verify_upgrade(self, call: VerifyCall, major: int) -> Iterable[Finding]:
         """Return an error for each part of a source that this major version of PostgreSQL refuses."""

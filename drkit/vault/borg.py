@@ -23,6 +23,8 @@ from drkit.common import errors, host_keys, process, state, watchdog
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import VaultConfig
+from drkit.common.config.volume_section import volume_repositories_url
+from drkit.common.redaction import register_secret
 from drkit.common.streams import new_memory_file
 from drkit.vault import borg_command, borg_locks, gate, guard
 from drkit.vault.borg_command import Repository
@@ -42,7 +44,7 @@ _LONG_SECONDS = 24 * 3600.0
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
 _KEY_ITERATIONS = 100_000
-"""As in Borg, so that the cache is no faster way to guess the passphrase."""
+"""As in Borg, so that neither the cache nor a derived passphrase is a faster way to guess the passphrase."""
 _FREE_SPACE_DIVISOR = 50
 """Reserves 2 % of a local disk, up to the limit below, so that a full vault can still be pruned."""
 _MAX_FREE_SPACE_BYTES = 2 * 1024**3
@@ -109,7 +111,7 @@ class BorgVault:
         self.name = name
         self.repository = repository
         self.identity = borg_command.vault_identity(repository.url)
-        self._passphrase = passphrase
+        self.passphrase = passphrase
         self.paths = borg_command.BorgPaths(
             state.state_dir() / "borg",
             borg_cache_dir(self.identity),
@@ -128,11 +130,29 @@ class BorgVault:
     @property
     def is_recorded(self) -> bool:
         """Whether this machine has opened a repository at the vault's address, and so accepts no other."""
-        return self.paths.id_file.exists()
+        return self.paths.id_file is not None and self.paths.id_file.exists()
+
+    def linked_name(self, cluster: str, source: str) -> str:
+        if not self.is_recorded:
+            self.info()
+        repository_id = repository_id_file(self.identity).read_text(encoding="ascii")
+        return hashlib.sha256(f"{repository_id} {cluster} {source}".encode()).hexdigest()[:32]
+
+    def linked(self, name: str) -> BorgVault:
+        url = f"{volume_repositories_url(self.repository.url)}/{name}"
+        passphrase = hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), name.encode(), _KEY_ITERATIONS).hex()
+        register_secret(passphrase)
+        vault = BorgVault(self.name, replace(self.repository, url=url, key_file=None), passphrase)
+        vault.paths = replace(vault.paths, id_file=None)
+        return vault
+
+    def ssh_command(self) -> str:
+        """Return the command with which Borg on this machine reaches the vault's host."""
+        return "ssh" if self._ssh is None else self._ssh.shell()
 
     @cached_property
     def cache_key(self) -> bytes:
-        return hashlib.pbkdf2_hmac("sha256", self._passphrase.encode(), self.identity.encode(), _KEY_ITERATIONS)
+        return hashlib.pbkdf2_hmac("sha256", self.passphrase.encode(), self.identity.encode(), _KEY_ITERATIONS)
 
     def with_state_in(self, directory: Path) -> BorgVault:
         """Return a view without Borg's state. Read ``drkit.vault.local_state`` before writing through it."""
@@ -231,7 +251,7 @@ class BorgVault:
 
     def _parse_result(self, name: str, writer: ArchiveProcess, stdout: bytes, *, started: bool) -> StoredFiles:
         if not borg_command.succeeded(writer.borg.returncode):
-            error = self._error_for(writer.borg.returncode, writer.stderr.text())
+            error = self.error_for(writer.borg.returncode, writer.stderr.text())
             if started and type(error) is errors.VaultUnreachable:
                 raise errors.VaultConnectionLost(
                     f"{self._label} lost the connection in mid-transfer\n{error.message}",
@@ -279,7 +299,7 @@ class BorgVault:
 
     def _start_extraction(self, name: str, path: str) -> Extraction:
         borg, stderr = self._start(borg_command.extract(self.repository, name, path))
-        return Extraction(borg, stderr, vault=self.name, lock_wait=self.repository.lock_wait, error_for=self._error_for)
+        return Extraction(borg, stderr, vault=self.name, lock_wait=self.repository.lock_wait, error_for=self.error_for)
 
     def delete(self, names: Sequence[str]) -> None:
         for start in range(0, len(names), borg_command.MAX_ARCHIVES_PER_CALL):
@@ -307,7 +327,7 @@ class BorgVault:
         finally:
             process.stop(borg)
         if borg.returncode != 0:
-            error = self._error_for(borg.returncode, stderr.text())
+            error = self.error_for(borg.returncode, stderr.text())
             if type(error) is errors.DrkitError:
                 log = borg_command.read_log(stderr.text())
                 _log.info("borg check of vault %s:\n%s", self.name, log)
@@ -340,9 +360,9 @@ class BorgVault:
             WrongKey: the current passphrase is wrong.
             ConfigurationError: a passphrase contains a newline.
         """
-        if "\n" in self._passphrase + new:
+        if "\n" in self.passphrase + new:
             raise errors.ConfigurationError(f"{self._label}: expected a passphrase of one line")
-        pipe = _secret_pipe(f"{self._passphrase}\n{new}\n")
+        pipe = _secret_pipe(f"{self.passphrase}\n{new}\n")
         try:
             passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
             with self._environment() as (env, fds):
@@ -354,7 +374,7 @@ class BorgVault:
     def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], list[int]]]:
         """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks."""
         shell = "ssh" if self._ssh is None else self._ssh.shell(delay)
-        secret = _secret_pipe(self._passphrase)
+        secret = _secret_pipe(self.passphrase)
         try:
             inherited = process.clean_environment() | borg_locks.host_environment()
             with borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks:
@@ -388,14 +408,15 @@ class BorgVault:
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not borg_command.succeeded(result.status):
-            raise self._error_for(result.status, result.stderr)
+            raise self.error_for(result.status, result.stderr)
         return result.stdout
 
     def _call_json(self, arguments: Sequence[str]) -> dict[str, Any]:
         listed: dict[str, Any] = json.loads(self._call(arguments))
         return listed
 
-    def _error_for(self, status: int, stderr: str) -> errors.DrkitError:
+    def error_for(self, status: int, stderr: str) -> errors.DrkitError:
+        """Return the error for the exit status and the log of a Borg that has used this repository."""
         error = borg_command.translate_error(
             self.name, self.repository.url, status, stderr, local_disk_full=_is_full(state.state_dir())
         )

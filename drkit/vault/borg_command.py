@@ -192,7 +192,8 @@ class BorgPaths:
 
     base: Path
     cache: Path
-    id_file: Path
+    id_file: Path | None
+    """None for a linked repository; see ``drkit.vault.guard``."""
     key_file: Path | None = None
     temporary_security: Path | None = None
 
@@ -202,6 +203,21 @@ class BorgPaths:
         return self.temporary_security or self.base / ".config" / "borg" / "security"
 
 
+SETTINGS = {
+    "BORG_EXIT_CODES": "modern",
+    # A rebuilt machine may use another path. That is safe, because descriptors record every archive id.
+    "BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes",
+    "BORG_UNKNOWN_UNENCRYPTED_REPO_ACCESS_IS_OK": "no",
+    "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "no",
+    # `drkit check` runs Borg's self-test; before each call it would cost a tenth of a second.
+    "BORG_SELFTEST": "disabled",
+    # By default, glibc returns each chunk's memory to the kernel; the page faults cost a fifth of Borg's time.
+    "MALLOC_MMAP_THRESHOLD_": str(16 * 1024**2),
+    "MALLOC_TRIM_THRESHOLD_": str(64 * 1024**2),
+}
+"""The variables that every Borg gets, on this machine and on the nodes."""
+
+
 def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, passphrase_fd: int) -> dict[str, str]:
     """Return Borg's environment. It contains no secret: the passphrase comes through a file descriptor.
 
@@ -209,23 +225,14 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
     """
     return {
         **inherited,
+        **SETTINGS,
         **({} if paths.key_file is None else {"BORG_KEY_FILE": str(paths.key_file)}),
-        guard.ID_FILE_VARIABLE: str(paths.id_file),
+        **({} if paths.id_file is None else {guard.ID_FILE_VARIABLE: str(paths.id_file)}),
         "BORG_BASE_DIR": str(paths.base),
         "BORG_CACHE_DIR": str(paths.cache),
         "BORG_SECURITY_DIR": str(paths.security),
-        "BORG_EXIT_CODES": "modern",
         "BORG_PASSPHRASE_FD": str(passphrase_fd),
         "BORG_RSH": shell,
-        # A rebuilt machine may use another path. That is safe, because descriptors record every archive id.
-        "BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes",
-        "BORG_UNKNOWN_UNENCRYPTED_REPO_ACCESS_IS_OK": "no",
-        "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "no",
-        # `drkit check` runs Borg's self-test; before each call it would cost a tenth of a second.
-        "BORG_SELFTEST": "disabled",
-        # By default, glibc returns each chunk's memory to the kernel; the page faults cost a fifth of Borg's time.
-        "MALLOC_MMAP_THRESHOLD_": str(16 * 1024**2),
-        "MALLOC_TRIM_THRESHOLD_": str(64 * 1024**2),
     }
 
 
@@ -337,6 +344,12 @@ _RULES = (
             "kex_exchange_identification",
             r"Connection closed by \S+ port \d+",  # before the login
         ),
+    ),
+    _Rule(
+        errors.VaultUnreachable,
+        "is outside the paths that the SSH key may use",
+        "compare the key's line in the server's authorized_keys with the one that drkit init has written",
+        frozenset({83}),
     ),
     _Rule(
         errors.VaultConnectionLost,

@@ -7,10 +7,13 @@ connection differently, so the check must run inside the process that reads or w
 - The id must be the one that this machine recorded when it first opened the vault's address.
 - The id must be the one in the key. This needs no record, so it also holds on a blank machine and at a new address.
 
+A linked repository has no recorded id and no replay check. Only its own passphrase opens it, and the vault's signed
+descriptors name its archives, so a swap or a replay shows as missing archives.
+
 It also reads a full or read-only repository without a lock, frees the space of an archive that did not fit, and
 rebuilds a damaged cache.
 
-Borg has no option for this, so the program wraps methods of Borg 1.4. If one is missing, every call fails.
+Borg has no option for this, so the program wraps methods of Borg 1.2 and 1.4. If one is missing, every call fails.
 """
 
 import gc
@@ -77,7 +80,7 @@ def _check_when_opened(repository_class: Any) -> None:
     repository_class.__enter__ = enter
 
 
-def _check_when_unlocked(security_class: Any) -> None:
+def _check_when_unlocked(security_class: Any, *, is_linked: bool) -> None:
     """Extend the checks that Borg makes before it uses a key, and record only an id that has passed them all."""
     original = security_class.assert_secure
 
@@ -86,11 +89,14 @@ def _check_when_unlocked(security_class: Any) -> None:
         if key.logically_encrypted and key.repository_id.hex() != found:  # Borg refuses the other keys
             _refuse(FORGED_ID_STATUS, f"its key has the id {key.repository_id.hex()}, its config file has {found}")
         original(security, manifest, key, **options)
-        _record_first_id(found)
-        _require_recorded_id(found)
+        if not is_linked:
+            _record_first_id(found)
+            _require_recorded_id(found)
         _skip_past_nonces(key.nonce_manager)
 
     security_class.assert_secure = assert_secure
+    if is_linked:
+        security_class.assert_no_manifest_replay = lambda *_, **__: None
 
 
 def _skip_past_nonces(nonces: Any) -> None:
@@ -107,7 +113,7 @@ def _read_without_lock_if_unwritable(repository_class: Any) -> None:
         try:
             return original(repository, *arguments, **options)
         except Exception as error:
-            if not _is_unwritable(error):
+            if not is_unwritable(error):
                 raise
         return original(repository, *arguments, **{**options, "lock": False})
 
@@ -122,7 +128,7 @@ def _free_space_after_failure(remote_class: Any, not_found: type[Exception]) -> 
     original = remote_class.__exit__
 
     def leave(repository: Any, error_class: Any, error: Any, traceback: Any) -> Any:
-        for _ in range(_MAX_PENDING_ERRORS if error and _is_unwritable(error) else 0):
+        for _ in range(_MAX_PENDING_ERRORS if error and is_unwritable(error) else 0):
             try:
                 repository.rollback()
                 repository.delete(bytes([255]) * 32)
@@ -146,7 +152,8 @@ def _use_reserved_space(repository_class: Any) -> None:
     repository_class.check_free_space = check_free_space
 
 
-def _is_unwritable(error: Exception) -> bool:
+def is_unwritable(error: Exception) -> bool:
+    """Return whether an error of Borg, or of its server, means that the disk is full or read-only."""
     return bool(_NOT_WRITABLE.search(str(getattr(error, "exception_full", error))))
 
 
@@ -165,7 +172,7 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
         try:
             original_open(cache)
         except Exception as error:
-            if isinstance(error, lock_errors) or _is_unwritable(error):
+            if isinstance(error, lock_errors) or is_unwritable(error):
                 raise
             cache.cache_config.close()
             shutil.rmtree(cache.path)
@@ -175,27 +182,36 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
     cache_class.open, config_class.exists = open_cache, exists
 
 
+def install_checks(command: str) -> None:
+    """Wrap Borg's methods for one of its commands. Without ``ID_FILE_VARIABLE``, the repository is a linked one."""
+    from borg import cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
+
+    is_linked = ID_FILE_VARIABLE not in os.environ
+    if not is_linked:
+        _check_when_opened(repository.Repository)
+        _check_when_opened(remote.RemoteRepository)
+    _check_when_unlocked(cache.SecurityManager, is_linked=is_linked)
+    _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
+    if command in _READING_COMMANDS:
+        _read_without_lock_if_unwritable(repository.Repository)
+        _read_without_lock_if_unwritable(remote.RemoteRepository)
+    elif command in {"create", "import-tar"}:
+        _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
+    elif command in {"delete", "compact"}:
+        _use_reserved_space(repository.Repository)
+
+
 def main() -> None:
     """Run Borg's command line with the checks."""
     # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
     sys.modules["pytest"] = None  # type: ignore[assignment]
     gc.disable()
-    from borg import archiver, cache, locking, remote, repository  # noqa: PLC0415 - drkit imports only the constants
+    from borg import archiver  # noqa: PLC0415 - drkit imports only the constants
 
     gc.freeze()
     gc.enable()
-    _check_when_opened(repository.Repository)
-    _check_when_opened(remote.RemoteRepository)
-    _check_when_unlocked(cache.SecurityManager)
-    _rebuild_damaged_cache(cache.LocalCache, cache.CacheConfig, (locking.LockError, locking.LockErrorT))
     del sys.argv[0]
-    if sys.argv[1] in _READING_COMMANDS:
-        _read_without_lock_if_unwritable(repository.Repository)
-        _read_without_lock_if_unwritable(remote.RemoteRepository)
-    elif sys.argv[1] in {"create", "import-tar"}:
-        _free_space_after_failure(remote.RemoteRepository, repository.Repository.ObjectNotFound)
-    elif sys.argv[1] in {"delete", "compact"}:
-        _use_reserved_space(repository.Repository)
+    install_checks(sys.argv[1])
     with suppress(OSError):
         Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
     archiver.main()

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Never, Protocol, TypeVar
+from typing import TYPE_CHECKING, Never, Protocol, TypeVar
 
 from drkit.common.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from drkit.vault.borg import BorgVault
 
 V = TypeVar("V")
 
@@ -85,6 +88,17 @@ class Vault(Protocol):
     @property
     def cache_key(self) -> bytes:
         """32 secret bytes that encrypt what this machine caches of the vault's content."""
+        ...
+
+    def linked_name(self, cluster: str, source: str) -> str:
+        """Return the name of a source's linked repository. It cannot be guessed without access to the vault."""
+        ...
+
+    def linked(self, name: str) -> BorgVault:
+        """Return a linked repository: one beside the vault, for a single source that another machine writes to it.
+
+        Its passphrase is derived from the vault's, and opens nothing else.
+        """
         ...
 
     def create(self) -> bool:

@@ -24,12 +24,12 @@ from drkit.vault.points.signing import load_or_create_signer, load_verifier
 from drkit.vault.site import Site
 from drkit_lab.postgres import LabPostgres
 from tests.contract.backup.test_sqlite_copy import TABLE, TOKEN, put
-from tests.contract.restore.test_volume_round_trip import NODES, Cluster
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.command_pod import SERVICES, CommandPod, command_pod
 from tests.support.toy_kind import Notes
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.volume_site import NODES, Cluster
 
 KIND_NAMES = (*KINDS, Notes.name)
 NEIGHBOR = "notes/neighbor"

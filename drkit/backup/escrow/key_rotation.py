@@ -9,21 +9,23 @@ public signing key is added to ``trusted_keys`` before the new one is installed,
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from secrets import token_urlsafe
 
+from drkit.backup.linked_repositories import written_repositories
 from drkit.common import state
 from drkit.common.config import loader, secrets
 from drkit.common.config.loader import with_trusted_key
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
-from drkit.common.errors import ConfigurationError, NoRepository, UsageError, WrongKey
+from drkit.common.errors import ConfigurationError, NoRepository, UsageError, VerificationFailed, WrongKey
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
-from drkit.vault.points import signing
+from drkit.vault.points import archive_names, signing
+from drkit.vault.points.descriptor import linked_repositories
 
 _PASSPHRASE_BYTES = 32
 NEXT_SUFFIX, PREVIOUS_SUFFIX = ".next", ".before"
@@ -69,6 +71,7 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
             new = _generate_passphrase(file, pending, setting)
         for vault_name, is_changed in changed.items():
             if not is_changed:
+                _change_linked_passphrases(config, vault_name, old, new, reporter)
                 reporter.note(f"vault {vault_name}: changing the passphrase")
                 _open_vault(config, vault_name, old).change_passphrase(new)
         for vault_name in changed:
@@ -80,6 +83,24 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         pending.replace(file)
         state.sync_directory(file.parent)
     return list(changed)
+
+
+def _change_linked_passphrases(config: Config, name: str, old: str, new: str, reporter: Reporter) -> None:
+    """Change the passphrases that are derived from a vault's, for all clusters that use the vault."""
+    before, after = _open_vault(config, name, old), _open_vault(config, name, new)
+    descriptors = [item.name for item in before.archives() if item.name.endswith(f".{archive_names.DESCRIPTOR}")]
+    repositories = set(written_repositories(before, archive_names.slug(config.cluster.name)).read())
+    for comment in before.comments(descriptors).values():
+        with suppress(VerificationFailed):
+            repositories |= linked_repositories(comment)
+    for repository in sorted(repositories):
+        reporter.note(f"vault {name}: changing the passphrase of the repository {repository}")
+        try:
+            before.linked(repository).change_passphrase(after.linked(repository).passphrase)
+        except WrongKey:
+            after.linked(repository).info()  # the interrupted rotation has changed it
+        except NoRepository:
+            continue
 
 
 def _passphrase_file(config: Config, name: str) -> Path:

@@ -41,6 +41,7 @@ _MAX_OUTPUT_BYTES = 64 * 1024 * 1024
 _TERMINATE_SECONDS = 10.0
 """How long to wait for a terminated program to clean up."""
 _BLOCK = 256 * 1024
+_ALL_INPUT = -1
 _EXIT_LINE = re.compile(r"\n?drkit: ended with (\d+)\n?\Z")
 
 _log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ trap : TERM
     {{
         exec 7>&-
         echo ready
-        head -c "$bytes" <&3
+        if [ "$bytes" -lt 0 ]; then cat <&3; else head -c "$bytes" <&3; fi
         exec >/dev/null 5>&-
         cat <&3
         read -r ready <&6
@@ -157,6 +158,10 @@ class Node(Protocol):
         """Start a program and stream its output. Leaving the block terminates the program."""
         ...
 
+    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
+        """Start a program without any deadline, to write to its stdin and read its output in turns."""
+        ...
+
     def read(self, path: str) -> bytes | None:
         """Return a small file's content, or ``None`` if the file does not exist.
 
@@ -206,6 +211,8 @@ def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | Non
     if any("\0" in argument for argument in argv):
         raise SourceFailed("an argument for a program on a node contains a NUL")
     seconds = MAX_RUN_SECONDS if deadline is None else round(deadline) + 1
+    if size == _ALL_INPUT:
+        seconds = 0  # no limit, for timeout(1)
     return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
 
 
@@ -253,6 +260,13 @@ class WatchedProcess:
 
     def fileno(self) -> int:
         return self._stdout.fileno()
+
+    def write(self, data: bytes) -> None:
+        """Write to stdin, or raise ``NodeUnreachable``."""
+        try:
+            write_all(self._stdin.fileno(), memoryview(data))
+        except (OSError, ValueError) as error:
+            raise self._on_lost_status(self._stderr.text()) from error
 
     def feed(self, data: bytes) -> None:
         """Write to stdin in the background."""
@@ -381,6 +395,9 @@ class WatchedNode(ABC):
     def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
         with self._running(argv, 0, None) as running:
             yield running
+
+    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
+        return self._running(argv, _ALL_INPUT, None)
 
     def read(self, path: str) -> bytes | None:
         result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)

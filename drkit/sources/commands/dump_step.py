@@ -18,10 +18,10 @@ from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_wo
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import awaited_sources, resume_patch
-from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
+from drkit.sources.volumes.volume_steps import claim_path
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
+from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
@@ -47,7 +47,7 @@ class LoadDump(Step):
 
     action = "load-dump"
     title = "load the dump in a pod of {workload}"
-    limit = VOLUME_LIMIT
+    limit = ConcurrencyLimit("dumps", PARALLEL_LOADS)
     loads_source = True
 
     workload: Ref

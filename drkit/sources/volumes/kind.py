@@ -13,12 +13,24 @@ from drkit.common.check_runner import CheckSpec
 from drkit.common.config.model import Config
 from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
+from drkit.common.progress import Task
 from drkit.common.text_format import format_size, printable_name
 from drkit.common.values import Ref
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.steps.source import Source
 from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import Counts, ItemState, ListedFile, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.steps.source_kind import (
+    Counts,
+    ItemState,
+    ListedFile,
+    PointDifference,
+    RepositoryShare,
+    ShareResult,
+    SourceKind,
+    VerifyCall,
+    diff_value,
+)
+from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
 from drkit.vault.vault import Vault
 
@@ -29,11 +41,12 @@ _END_OF_YEAR_9999 = 253_402_300_799
 
 
 class Volumes(SourceKind[VolumeDetails]):
-    """One tar archive for each claim that the setting ``volumes`` selects."""
+    """One linked repository for each claim that the setting ``volumes`` selects."""
 
     name = "volumes"
     details = VolumeDetails
     reads_to_list = True
+    verified_last = True
     # A backup of the cluster always has its topology, also when the last claim has been deleted.
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
@@ -61,22 +74,38 @@ class Volumes(SourceKind[VolumeDetails]):
         return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
 
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.volumes.volume_checks import check_volumes
+        from drkit.sources.volumes.volume_checks import check_borg, check_volumes
 
-        return [CheckSpec(self.name, partial(check_volumes, config, api))] if config.volumes else []
+        checks = {self.name: check_volumes, "Borg for volumes": check_borg} if config.volumes else {}
+        return [CheckSpec(name, partial(check, config, api)) for name, check in checks.items()]
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        from drkit.sources.volumes.volume_archive import list_archive
-
-        with call.open() as reader:
-            listing = list_archive(reader)
-        differences = list(call.compare(listing.details()))
-        if not differences and any(name.rpartition("/")[2] == "postmaster.pid" for name in listing.entries):
+        if self.details.of(call.entry).has_postgres:
             raise CannotRestoreHere(
                 "it has the files of a running PostgreSQL server, and such a copy may not start",
                 "add a dump (preset: postgres) to command_sources, then list the volume under verify.skip_restore",
             )
-        return differences
+        self.read(call.vault, call.entry, call.task)
+        return ()
+
+    def read(self, vault: Vault, entry: SourceEntry, task: Task) -> None:
+        from drkit.sources.volumes.volume_files import read_archive
+
+        stream_archive(vault, entry, discard)
+        read_archive(vault, entry, task)
+
+    def read_share(
+        self, vault: Vault, entries: Sequence[SourceEntry], share: RepositoryShare, task: Task
+    ) -> ShareResult:
+        from drkit.sources.volumes.volume_files import read_share
+
+        return read_share(vault, entries, share, task)
+
+    def describe(self, entry: SourceEntry) -> Iterator[str]:
+        volume = self.details.of(entry)
+        for reason, names in (("exclude", volume.exclude), ("CACHEDIR.TAG", volume.caches)):
+            if names:
+                yield f"left out by {reason}: {', '.join(names)}"
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
         from drkit.sources.volumes.volume_files import is_within, list_volume_files
@@ -86,25 +115,25 @@ class Volumes(SourceKind[VolumeDetails]):
                 mode=stat.filemode(file.mode),
                 size=file.size,
                 modified=datetime.fromtimestamp(min(max(file.modified, 0), _END_OF_YEAR_9999), UTC),
-                path=printable_name(name),
+                path=printable_name(file.name),
             )
-            for name, file in list_volume_files(vault, entry, paths).items()
-            if name != "." and is_within(printable_name(name), paths)
+            for file in list_volume_files(vault, entry, paths)
+            if file.name != "." and is_within(printable_name(file.name), paths)
         ]
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
         from drkit.sources.volumes.volume_files import list_volume_files
 
         return {
-            f"{entry.name}:{printable_name(name)}": ItemState(format_size(file.size), file.digest)
-            for name, file in list_volume_files(vault, entry, ["."]).items()
+            f"{entry.name}:{printable_name(file.name)}": ItemState(format_size(file.size), file.digest)
+            for file in list_volume_files(vault, entry, ["."])
             if not file.is_directory
         }
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
         before, after = self.details.of(old), self.details.of(new)
         yield from diff_value(new.name, "files", before.files, after.files)
-        yield from diff_value(new.name, "digest", before.digest, after.digest)
+        yield from diff_value(new.name, "archive", *(entry.linked and entry.linked.archive for entry in (old, new)))
 
     def is_namespaced(self, source: str) -> bool:
         return "/" in source

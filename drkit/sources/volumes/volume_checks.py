@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
-from drkit.cluster.kube.api import KubeApi, list_items, rbac_hint
+from drkit.cluster.kube.api import KubeClient, list_items, rbac_hint
+from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
+from drkit.sources.volumes.node_agent import require_borg
 from drkit.sources.volumes.volume_claims import CLAIMS, ClaimAccess, select_claims
 from drkit.sources.volumes.volume_source import claim_sources
 
 
-def check_volumes(config: Config, api: KubeApi) -> str:
+def check_volumes(config: Config, api: KubeClient) -> str:
     """Locate the selected claims. Access to their nodes has its own checks."""
     sources = claim_sources(config.volumes, api, lambda _: None)
     is_required = not all(entry.optional for entry in config.volumes)
@@ -22,6 +24,18 @@ def check_volumes(config: Config, api: KubeApi) -> str:
         "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
         or "no selected claim has a volume yet"
     )
+
+
+def check_borg(config: Config, api: KubeClient) -> str:
+    """Check that each node with a selected volume can run Borg, from drkit's image or from its own package."""
+    if config.volume_job_image:
+        return f"in Jobs with the image {config.volume_job_image}"
+    sources = claim_sources(config.volumes, api, lambda _: None)
+    names = {ClaimAccess(api, source.claim, source.node).node_name() for source in sources}
+    # A volume that no pod mounts may be mounted on any node.
+    machines = [machine for machine in cluster_machines(config.cluster, api) if names & {"", machine.name}]
+    versions = (f"{machine.name} has {require_borg(connect_machine(config.cluster, machine))}" for machine in machines)
+    return ", ".join(versions) or "no node has a selected volume yet"
 
 
 def _describe_claim(access: ClaimAccess) -> str:

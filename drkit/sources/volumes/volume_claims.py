@@ -19,7 +19,7 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, list_if_served, rbac_hint
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.common import process
 from drkit.common.config.volume_section import VolumeSelector
@@ -38,6 +38,8 @@ _LABELS = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume-mount"}
 _MOUNT_SECONDS = 600.0
 """Includes the time for a storage driver to start in a new cluster."""
 _POLL_SECONDS = 1.0
+_ABANDONED_SECONDS = 30 * 86400
+"""No transfer takes this long. The next backup removes the pod of a killed one earlier."""
 _log = logging.getLogger(__name__)
 
 
@@ -49,14 +51,14 @@ class VolumePath:
     path: str
 
 
-def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Ref, tuple[str, ...]]:
-    """Return the vaults for each claim that ``volumes`` selects. A missing one counts unless it is optional."""
+def select_claims(entries: Iterable[VolumeSelector], claims: Iterable[Object]) -> dict[Ref, list[VolumeSelector]]:
+    """Return the entries of ``volumes`` that select each claim. A missing one counts unless it is optional."""
     existing = list(claims)
-    vaults_by_claim: dict[Ref, tuple[str, ...]] = {}
+    selected: dict[Ref, list[VolumeSelector]] = {}
     for entry in entries:
         for claim in _matching_claims(entry, existing):
-            vaults_by_claim[claim] = tuple(dict.fromkeys((*vaults_by_claim.get(claim, ()), *entry.vaults)))
-    return dict(sorted(vaults_by_claim.items()))
+            selected.setdefault(claim, []).append(entry)
+    return dict(sorted(selected.items()))
 
 
 def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Ref]:
@@ -304,7 +306,7 @@ class ClaimAccess:
         names = node_names(inventory.list_nodes(self.api))
         if location is not None and location.node:
             return names.get(location.node, location.node)
-        in_use = sorted({pod["spec"]["nodeName"] for pod in self._workload_pods()})
+        in_use = sorted({pod["spec"]["nodeName"] for pod in self.workload_pods()})
         if location is None:
             return in_use[0] if in_use else fallback
         candidates = in_use or ([fallback] if fallback else list(names.values()))
@@ -329,7 +331,7 @@ class ClaimAccess:
             return
         for leftover in filter(_is_mount_pod, self._pods()):
             self._delete(fields.name(leftover))
-        if directory := self._find_mount(self._workload_pods(), claim, writable=writable):
+        if directory := self._find_mount(self.workload_pods(), claim, writable=writable):
             yield directory
             return
         pod = build_mount_pod(claim, node_name)
@@ -344,7 +346,8 @@ class ClaimAccess:
         pods = list_if_served(self.api, self._pods_path)
         return [pod for pod in pods if self.claim.name in pod_claims(pod).values()]
 
-    def _workload_pods(self) -> list[Object]:
+    def workload_pods(self) -> list[Object]:
+        """Return the user's pods that mount the claim and are on a node."""
         return [
             pod
             for pod in self._pods()
@@ -415,10 +418,16 @@ def _is_mount_pod(pod: Object) -> bool:
 
 
 def _mount_table(node: Node) -> dict[str, list[str]]:
-    """Return the options of each mount point. The kernel escapes white space in octal."""
-    lines = (node.read("/proc/mounts") or b"").decode(errors="replace").split("\n")
-    rows = [line.split(" ") for line in lines if line]
-    return {re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), row[1]): row[3].split(",") for row in rows}
+    return parse_mount_table((node.read("/proc/mounts") or b"").decode(errors="replace"))
+
+
+def parse_mount_table(text: str) -> dict[str, list[str]]:
+    """Return the options of each mount point in a file of the format fstab(5), which escapes white space in octal."""
+    rows = re.findall(r"^[ \t]*[^#\s][^ \t\n]*[ \t]+(/[^ \t\n]*)[ \t]+\S+[ \t]+(\S+)", text, re.MULTILINE)
+    return {
+        re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), point.rstrip("/") or "/"): options.split(",")
+        for point, options in rows
+    }
 
 
 def build_mount_pod(claim: Object, preferred_node: str) -> Object:
@@ -451,7 +460,7 @@ def build_mount_pod(claim: Object, preferred_node: str) -> Object:
             "containers": [container],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
             "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferences}},
-            "activeDeadlineSeconds": MAX_RUN_SECONDS,
+            "activeDeadlineSeconds": _ABANDONED_SECONDS,
             "automountServiceAccountToken": False,
             "securityContext": {"runAsNonRoot": True, "runAsUser": 65535, "seccompProfile": {"type": "RuntimeDefault"}},
         },

@@ -1,86 +1,155 @@
-"""Listing and reading selected files of a volume's backup."""
+"""Reading a volume's backup on this machine: listing and extracting files, and verifying their chunks."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import os
+import re
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple, TypeVar
 
-from drkit.common.errors import NoSuchPoint
+from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.progress import Task
 from drkit.common.text_format import printable_name
-from drkit.sources.volumes import volume_archive
-from drkit.sources.volumes.volume_archive import VolumeFile
-from drkit.vault.points.archive_reader import open_checked
-from drkit.vault.points.descriptor import SourceEntry
+from drkit.common.values import Value
+from drkit.sources.volumes.agent_session import AgentTask, run_here
+from drkit.steps.source_kind import RepositoryShare, ShareResult
+from drkit.vault.borg import BorgVault
+from drkit.vault.borg_command import DAMAGE_HINT
+from drkit.vault.points.archive_reader import attribute_errors_to
+from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 from drkit.vault.vault import Vault
 
-_BLOCK_BYTES = 256 * 1024
+R = TypeVar("R", bound=Value)
+_ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt])")
 
-_END_OF_ARCHIVE = bytes(1024)
+
+class VolumeFile(NamedTuple):
+    """An entry of a volume's archive.
+
+    Attributes:
+        mode: type and permissions, as in ``st_mode``.
+        modified: Unix time.
+        digest: changes with the content or the metadata. It is comparable within one repository.
+    """
+
+    name: str
+    mode: int
+    size: int
+    modified: float
+    digest: str
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
 
 
-def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> dict[str, VolumeFile]:
-    """Return the entries at or below the paths, and their parent directories. Reads the entire archive.
+class RestoredFiles(Value):
+    """What the agent has extracted.
+
+    Attributes:
+        problems: the entries that the file system refused or changed, with the reasons.
+        kept: the first entries that still differ from the backup, because they were not to be replaced.
+    """
+
+    files: int
+    problems: list[str]
+    kept: str = ""
+
+
+def linked_archive(source: SourceEntry) -> LinkedArchive:
+    """Return where a volume's files are, or raise ``VerificationFailed``."""
+    if source.linked is None:
+        raise VerificationFailed(f"{source.name} is in a format that this version does not read", "back it up again")
+    return source.linked
+
+
+def archive_arguments(source: SourceEntry) -> dict[str, object]:
+    """Return the arguments with which a task of the agent opens a volume's archive."""
+    return linked_archive(source).model_dump(exclude={"repository"})
+
+
+def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> list[VolumeFile]:
+    """Return the entries at or below the paths, and their parent directories, sorted by name. Reads only metadata.
 
     Raises:
         NoSuchPoint: a path is not in the backup.
         VerificationFailed: the archive is damaged.
     """
-    with open_checked(vault, source) as reader:
-        files = volume_archive.index_archive(reader)
-    return select_volume_files(files, source, unescape_paths(paths, files))
+    files: list[VolumeFile] = []
+    task = AgentTask(
+        function="read:list_files",
+        arguments={**archive_arguments(source), "paths": spellings(paths)},
+        on_rows=lambda rows: files.extend(VolumeFile(*row) for row in rows),
+    )
+    _run(vault, source, task, Value)
+    if missing := set(paths).difference(".", *((file.name, printable_name(file.name)) for file in files)):
+        raise NoSuchPoint(
+            f"{min(missing)} not found in {source.name}",
+            f"list the files with drkit points files POINT {source.name}, or choose an earlier point",
+        )
+    return sorted(files)
 
 
-def unescape_paths(paths: Sequence[str], names: Collection[str]) -> list[str]:
-    """Return the real names of paths that are written as drkit prints them. Unknown ones stay as they are."""
-    real = []
-    for path in paths:
-        matches = [name for name in names if printable_name(name) == path] if "\\" in path else []
-        real += matches or [path]
-    return real
+def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], directory: Path, task: Task) -> RestoredFiles:
+    """Extract files into a directory on this machine, without owners, devices and set-id bits."""
+    arguments = {**archive_arguments(source), "paths": spellings(paths)}
+    unpack = AgentTask(function="extract:unpack", arguments=arguments, progress=task)
+    return _run(vault, source, unpack, RestoredFiles, directory.absolute())
 
 
-def select_volume_files(
-    files: Mapping[str, VolumeFile], source: SourceEntry, paths: Sequence[str]
-) -> dict[str, VolumeFile]:
-    """Return the entries at or below the paths, and their parent directories, or raise ``NoSuchPoint``."""
-    for path in paths:
-        if path not in files:
-            raise NoSuchPoint(
-                f"{path} not found in {source.name}",
-                f"list the files with drkit points files POINT {source.name}, or choose an earlier point",
-            )
-    above = {parent for path in paths for parent in volume_archive.parents(path)}
-    return {name: file for name, file in files.items() if name in above or is_within(name, paths)}
+def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
+    """Read and authenticate all files of a volume's backup."""
+    read = AgentTask(
+        function="read:read_archive", arguments=archive_arguments(source), progress=task, total=source.size
+    )
+    _run(vault, source, read, Value)
+
+
+def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:
+    """Read a share of the repository that has these backups of a volume."""
+    archives = dict.fromkeys((archive.archive, archive.archive_id) for archive in map(linked_archive, sources))
+    arguments: Mapping[str, object] = {"archives": list(archives), **share._asdict()}
+    return _run(
+        vault, sources[0], AgentTask(function="read:read_share", arguments=arguments, progress=task), ShareResult
+    )
+
+
+def _run(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
+    with open_repository(vault, source) as repository:
+        return run_here(repository, task, result, directory)
+
+
+@contextmanager
+def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
+    """Yield the repository of a volume's backup. If it fails, the caller can try the copy in another vault."""
+    with attribute_errors_to(source):
+        try:
+            yield vault.linked(linked_archive(source).repository)
+        except NoRepository as error:
+            raise VerificationFailed(
+                f"the repository of {source.name} is missing\n{error.message}", DAMAGE_HINT
+            ) from error
+
+
+def spellings(paths: Iterable[str]) -> list[str]:
+    """Return each path as it is, and the names that ``printable_name`` shows in this way.
+
+    It shows both the invalid byte 0xa0 and the no-break space as the same escape.
+    """
+
+    def as_character(match: re.Match[str]) -> str:
+        return match[0].encode().decode("unicode_escape")
+
+    def as_byte(match: re.Match[str]) -> str:
+        return os.fsdecode(bytes.fromhex(match[1][1:])) if match[1].startswith("x") else as_character(match)
+
+    names = (name for path in paths for name in (path, _ESCAPE.sub(as_character, path), _ESCAPE.sub(as_byte, path)))
+    return list(dict.fromkeys(names))
 
 
 def is_within(name: str, paths: Iterable[str]) -> bool:
     """Return whether a name is one of the paths, or below one."""
     return any(path in {".", name} or name.startswith(f"{path}/") for path in paths)
-
-
-class ArchiveSubset:
-    """A tar archive of some entries, copied byte for byte from the backup.
-
-    Attributes:
-        link_targets: the entries that are included only because a requested hard link needs their content.
-    """
-
-    def __init__(self, vault: Vault, source: SourceEntry, files: Mapping[str, VolumeFile]) -> None:
-        self._vault, self._source = vault, source
-        targets = {file.linked.name: file.linked for file in files.values() if file.linked}
-        self.link_targets = sorted(targets.keys() - files.keys())
-        self._spans = sorted((file.start, file.end) for file in {**targets, **files}.values())
-        self.size = sum(end - start for start, end in self._spans) + len(_END_OF_ARCHIVE)
-
-    def blocks(self) -> Iterator[bytes]:
-        """Yield the archive. Its end follows only if the backup matches its checksum."""
-        with open_checked(self._vault, self._source) as reader:
-            position = 0
-            for start, end in self._spans:
-                for limit in (start, end):
-                    while position < limit and (block := reader.read(min(_BLOCK_BYTES, limit - position))):
-                        position += len(block)
-                        if limit == end:
-                            yield block
-            while reader.read(_BLOCK_BYTES):
-                pass
-        yield _END_OF_ARCHIVE

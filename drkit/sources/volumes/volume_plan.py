@@ -7,17 +7,15 @@ suspended until the step ``ResumeWorkloads``.
 from __future__ import annotations
 
 import re
-import stat
 from collections.abc import Iterator, Mapping, Sequence
 
-from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import UsageError
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.backed_up_objects import selected_namespaces
 from drkit.sources.volumes.old_volumes import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
-from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files
-from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes, VerifyVolume
+from drkit.sources.volumes.volume_files import is_within, list_volume_files, unpack_files
+from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes
 from drkit.steps.extraction import ExtractCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP, RestoreRequest
@@ -26,15 +24,11 @@ from drkit.target.infrastructure import HETZNER
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 
-_UNPACK_VOLUME_SCRIPT = """set -e; umask 077; cd "$1"; shift
-tar --extract --file=- --no-same-owner --no-same-permissions
-chmod -R u+rwX,go= .
-for name; do rm -- "./$name"; done
-sync -f ."""
-
 
 class VolumeRestorer(Restorer):
     """Decides where the data of each claim comes from: the volume that outlived the cluster, or the backup."""
+
+    unpacks = True
 
     def plan(self, draft: PlanDraft) -> None:
         old = draft.shared(OldVolumes)
@@ -58,22 +52,16 @@ class VolumeRestorer(Restorer):
 
     def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
         files = list_volume_files(vaults[source.vault], source, request.paths)
-        names = [printable_name(name) for name, file in files.items() if not file.is_directory]
+        names = [printable_name(file.name) for file in files if not file.is_directory]
         directories = set(request.paths).difference(names)
         return {path: {name for name in names if is_within(name, [path])} for path in directories}
 
     def extract(self, extraction: ExtractCall) -> None:
-        """Unpack only files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
-        if not extraction.paths:
-            extraction.write_archive()
-            return
-        files = list_volume_files(extraction.vault, extraction.source, extraction.paths)
-        types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
-        plain = {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
-        subset = ArchiveSubset(extraction.vault, extraction.source, plain)
+        source = extraction.source
         with extraction.directory() as directory:
-            argv = ["sh", "-c", _UNPACK_VOLUME_SCRIPT, "sh", str(directory.absolute()), *subset.link_targets]
-            LocalNode(str(extraction.output)).pipe(argv, subset.blocks(), size=subset.size)
+            restored = unpack_files(extraction.vault, source, extraction.paths or ["."], directory, extraction.task)
+        for problem in restored.problems:
+            extraction.warn(f"{source.name}: {printable_name(problem)}")
 
 
 def require_workload_copy(draft: PlanDraft, source: SourceEntry) -> None:
@@ -112,8 +100,7 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolum
         if request.volumes == FROM_BACKUP:
             draft.overwrites.append(source.name)
     else:
-        loaded = draft.add(phase, LoadVolume(source=source.name, claim=claim, survived=survivor is not None))
-        draft.add(phase, VerifyVolume(source=source.name, claim=claim), loaded)
+        draft.add(phase, LoadVolume(source=source.name, claim=claim, survived=survivor is not None))
 
 
 def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str]]]:

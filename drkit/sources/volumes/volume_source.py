@@ -1,36 +1,68 @@
-"""Source ``volumes``: the files of a claim's volume, read on its node. Also finds uncovered volumes."""
+"""Source ``volumes``: the files of a claim's volume, which Borg reads on its node. Also finds uncovered volumes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+
+from pydantic import Field
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import KubeApi, list_items
+from drkit.cluster.kube.api import KubeApi, KubeClient, list_items
 from drkit.cluster.nodes.node import Node
-from drkit.common.config.volume_section import VolumeSelector
-from drkit.common.errors import SourceFailed
-from drkit.common.process import DeadlineExceeded
-from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output
-from drkit.common.text_format import join_truncated, printable_name
-from drkit.common.values import Ref
+from drkit.common.config.volume_section import VolumeHooks, VolumeSelector
+from drkit.common.errors import NoRepository, SourceFailed
+from drkit.common.state_files import StateFile
+from drkit.common.text_format import printable_name
+from drkit.common.values import Ref, Value
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
-from drkit.sources.volumes import volume_archive, volume_claims
+from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes.agent_session import AgentHost, AgentTask
 from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
-from drkit.steps.source import Source, SourceStream, UnavailableSource
-from drkit.vault.points.descriptor import UncoveredVolume
+from drkit.sources.volumes.volume_disk import require_disk
+from drkit.sources.volumes.volume_hooks import quiet_moment
+from drkit.steps.linked_source import LinkedSource, Transfer, TransferCall
+from drkit.steps.source import Source, UnavailableSource
+from drkit.vault.local_state import record_path
+from drkit.vault.points.archive_names import new_point_id, slug
+from drkit.vault.points.descriptor import LinkedArchive, UncoveredVolume
 
 KIND = "volumes"
-_TIMEOUT_SECONDS = 300.0
-_MAX_SHOWN = 5
+
+
+class StoredVolume(Value):
+    """What the agent reports of a backup.
+
+    Attributes:
+        listing: the digest by which the next backup recognizes the volume as unchanged; empty if it cannot.
+        added: the bytes that were new to the repository.
+    """
+
+    archive: str = Field(pattern=r"^[0-9TZa-f-]{1,40}$")
+    archive_id: str = Field(pattern=r"^[0-9a-f]{64}$")
+    listing: str
+    files: int = Field(ge=0)
+    bytes: int = Field(ge=0)
+    added: int = 0
+    caches: list[str]
+    has_postgres: bool
+    warnings: list[str]
+    unreadable: dict[str, str] = {}
+
+
+class LastBackup(Value):
+    """This machine's record of a volume's previous backup. ``disk`` is the mount point that had ``place``."""
+
+    stored: StoredVolume
+    place: str
+    disk: str
 
 
 @dataclass(frozen=True)
-class ClaimSource:
+class ClaimSource(LinkedSource):
     """The volume of one PersistentVolumeClaim.
 
     The volume is located on every read, because a recreated claim may be bound on another node.
@@ -40,91 +72,77 @@ class ClaimSource:
     """
 
     claim: Ref
-    api: KubeApi
+    api: KubeClient
     node: Callable[[str], Node | None]
     vaults: Sequence[str] = ("cluster",)
+    exclude: Sequence[str] = ()
+    hooks: VolumeHooks | None = None
     kind: str = KIND
-    file_name: str = "volume.tar"
 
     @property
     def name(self) -> str:
         return f"{KIND}/{self.claim}"
 
-    @contextmanager
-    def open(self) -> Iterator[SourceStream]:
-        """Start reading the files.
-
-        Raises:
-            SourceFailed: the claim is unbound, its volume cannot be mounted, or the node is unreachable.
-        """
+    def transfer(self, call: TransferCall) -> Transfer:
         access = ClaimAccess(self.api, self.claim, self.node)
         storage_class = fields.text(access.read()[0], "spec", "storageClassName")
-        with access.open() as directory:
-            node, started = directory.node, _node_time(directory.node)
-            facts = VolumeDetails(node=node.name, path=directory.path, storage_class=storage_class).document()
-            archive = node.open(volume_archive.archive_command(directory.path))
-            with filter_output(archive, lambda _: _copy_and_fingerprint) as stream:
-                yield _VolumeStream(stream, self.name, directory, started, facts)
+        record = record_path(call.repository, slug(call.config.cluster.name), "volume")
+        last_backup = StateFile[LastBackup | None](record, LastBackup, default=None)
+        previous, warnings = last_backup.read(), list[str]()
+        with call.wait_for_turn(access.node_name()), access.open() as directory:
+            place, disk = f"{directory.node.name}:{directory.path}", require_disk(directory)
+            if previous and previous.place == place and len(disk) < len(previous.disk):
+                warnings.append(f"the disk that had its files is no longer mounted at {previous.disk}")
+            stored = self._store(call, directory, previous, warnings.append)
+            directory.require_mounted()
+        last_backup.write(LastBackup(stored=stored, place=place, disk=disk))
+        details = VolumeDetails(
+            node=directory.node.name,
+            path=directory.path,
+            storage_class=storage_class,
+            files=stored.files,
+            bytes=stored.bytes,
+            exclude=list(self.exclude),
+            caches=[printable_name(name) for name in stored.caches],
+            has_postgres=stored.has_postgres,
+            warnings=[f"{self.name}: {printable_name(text)}" for text in (*warnings, *stored.warnings)],
+            unreadable={printable_name(name): printable_name(reason) for name, reason in stored.unreadable.items()},
+        )
+        archive = LinkedArchive(repository=call.repository_name, archive=stored.archive, archive_id=stored.archive_id)
+        return Transfer(archive=archive, size=stored.bytes, added=stored.added, details=details.document())
 
+    def _store(
+        self, call: TransferCall, directory: VolumeDirectory, previous: LastBackup | None, warn: Callable[[str], None]
+    ) -> StoredVolume:
+        def create_task(host: AgentHost) -> AgentTask:
+            arguments = {
+                "archive": new_point_id(call.clock.now()),
+                "previous": previous and previous.stored.model_dump(include={"archive", "archive_id", "listing"}),
+                "exclude": list(self.exclude),
+                "compression": call.repository.repository.compression,
+                "cache": host.cache,
+            }
+            stall = call.config.stall_timeout
+            return AgentTask(function="create:back_up", arguments=arguments, progress=call.task, stall_seconds=stall)
 
-def _copy_and_fingerprint(incoming: PipeReader, write: Write) -> dict[str, Any]:
-    return volume_archive.list_archive(TeeReader(incoming, write)).details()
+        def back_up() -> StoredVolume:
+            with quiet_moment(self.api, ClaimAccess(self.api, self.claim, self.node), self.hooks):
+                return agent.run(create_task, StoredVolume)
 
-
-def _node_time(node: Node) -> str:
-    """Return the node's current Unix time."""
-    return _output_or_empty(node, ["date", "+%s.%N"]).decode(errors="replace").strip()
-
-
-def _output_or_empty(node: Node, argv: list[str]) -> bytes:
-    try:
-        result = node.run(argv, deadline=_TIMEOUT_SECONDS)
-    except DeadlineExceeded as error:
-        raise SourceFailed(f"{node.name}: {error}") from error
-    return result.stdout if result.status == 0 else b""
-
-
-@dataclass(frozen=True)
-class _VolumeStream:
-    """A volume archive that warns of what it may be missing."""
-
-    stream: FilteredStream
-    name: str
-    directory: VolumeDirectory
-    started: str
-    facts: dict[str, Any]
-
-    def fileno(self) -> int:
-        return self.stream.fileno()
-
-    def finish(self) -> None:
-        self.stream.finish()
-        self.directory.require_mounted()
-        changed = volume_archive.changed_files_command(self.directory.path, self.started)
-        mounted = volume_archive.nested_mounts_command(self.directory.path)
-        if warnings := [
-            *self._name_paths(changed, "written to while it was read"),
-            *self._name_paths(mounted, "on another file system, and not backed up"),
-        ]:
-            self.facts["warnings"] = warnings
-
-    def _name_paths(self, command: list[str], problem: str) -> Iterator[str]:
+        agent = NodeAgent(config=call.config, api=self.api, directory=directory, repository=call.repository, warn=warn)
+        if previous is None:
+            call.create_repository()
         try:
-            output = _output_or_empty(self.directory.node, command)
-        except SourceFailed as error:  # the archive is complete, and worth more than the warning
-            yield f"{self.name}: cannot tell what was {problem}: {error.message}"
-            return
-        if paths := [
-            path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path
-        ]:
-            listed = join_truncated([printable_name(path) for path in paths], _MAX_SHOWN)
-            yield f"{self.name}: {problem}: {listed}"
-
-    def details(self) -> dict[str, Any]:
-        return {**self.facts, **self.stream.details()}
+            return back_up()
+        except NoRepository:
+            call.create_repository()
+            warn("its repository was deleted, with all its earlier backups; a new one was created")
+            return back_up()
 
 
-def volume_sources(entries: Sequence[VolumeSelector], api: KubeApi, node: Callable[[str], Node | None]) -> list[Source]:
+def volume_sources(
+    entries: Sequence[VolumeSelector], api: KubeClient, node: Callable[[str], Node | None]
+) -> list[Source]:
     """Return the sources for the ``volumes`` setting, or failing placeholders if the API request fails."""
     try:
         return list(claim_sources(entries, api, node))
@@ -133,18 +151,26 @@ def volume_sources(entries: Sequence[VolumeSelector], api: KubeApi, node: Callab
 
 
 def claim_sources(
-    entries: Sequence[VolumeSelector], api: KubeApi, node: Callable[[str], Node | None]
+    entries: Sequence[VolumeSelector], api: KubeClient, node: Callable[[str], Node | None]
 ) -> list[ClaimSource]:
-    """Return a source for each claim that the ``volumes`` setting selects.
+    """Return a source for each claim that the ``volumes`` setting selects. An unbound claim has no data yet.
 
     Raises:
         SourceFailed: the claims cannot be listed.
     """
-    needs_list = any(entry.claim is None or entry.optional for entry in entries)
-    all_claims = list_items(api, volume_claims.CLAIMS) if needs_list else []
-    bound = [claim for claim in all_claims if fields.text(claim, "spec", "volumeName")]  # the others have no data
+    claims = list_items(api, volume_claims.CLAIMS)
+    unbound = {volume_claims.claim_key(claim) for claim in claims if not fields.text(claim, "spec", "volumeName")}
     return [
-        ClaimSource(claim, api, node, vaults) for claim, vaults in volume_claims.select_claims(entries, bound).items()
+        ClaimSource(
+            claim,
+            api,
+            node,
+            vaults=tuple(dict.fromkeys(vault for entry in selectors for vault in entry.vaults)),
+            exclude=tuple(dict.fromkeys(pattern for entry in selectors for pattern in entry.exclude)),
+            hooks=next((entry.hooks for entry in selectors if entry.hooks), None),
+        )
+        for claim, selectors in volume_claims.select_claims(entries, claims).items()
+        if claim not in unbound
     ]
 
 

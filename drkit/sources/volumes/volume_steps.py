@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served, patch_if_exists
@@ -20,36 +20,47 @@ from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.sections import Server
-from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFailed, SourceFailed, VerificationFailed
-from drkit.common.values import Ref
+from drkit.common.errors import PreflightFailed, PrerequisiteRefused, RestoreFailed, SourceFailed
+from drkit.common.text_format import printable_name
+from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
-from drkit.sources.volumes import volume_archive, volume_claims
+from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes.agent_session import AgentTask
 from drkit.sources.volumes.details import VolumeDetails
+from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
-from drkit.sources.volumes.volume_merge import format_names, merge_files
+from drkit.sources.volumes.volume_disk import require_disk
+from drkit.sources.volumes.volume_files import RestoredFiles, archive_arguments, open_repository, spellings
+from drkit.steps.linked_source import PARALLEL_TRANSFERS
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
-from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.step import ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.live_objects import AlsoDeleted, LiveObjects
 from drkit.target.machines import TargetMachines
-from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 LOADING_ANNOTATION = "drkit.dev/loading"
-"""On a claim: the volume was empty when the named restore began to fill it, so that restore may start over."""
+"""On a claim: the volume was empty when the named restore began to fill it, so that restore may continue."""
 _BIND_SECONDS = 600.0
 """Includes the time for the provisioner to start in a new cluster."""
-_BLOCK_BYTES = 256 * 1024
+_PROBE_SECONDS = 60.0
+_FIRST_ENTRY_SCRIPT = 'cd -- "$1" && find . -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit'
 _BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
 
-VOLUME_LIMIT = ConcurrencyLimit("volumes", PARALLEL_LOADS)
+_COMPARED = StepResult(compared=("volume files",))
+
+R = TypeVar("R", bound=Value)
+
+
+class _Comparison(Value):
+    is_equal: bool
 
 
 class _ClaimStep(Step):
-    limit = VOLUME_LIMIT
+    limit = ConcurrencyLimit("volumes", PARALLEL_TRANSFERS)
 
     claim: Ref
 
@@ -72,15 +83,46 @@ class _ClaimStep(Step):
             with access.open(writable=True, preferred_node=preferred) as directory:
                 if machines.planned and not directory.is_mount:  # a new node has no static volumes yet
                     directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+                require_disk(directory)
                 yield directory
+                directory.require_mounted()
+
+    def run_agent(
+        self, call: StepCall, directory: VolumeDirectory, function: str, result: type[R], **arguments: object
+    ) -> R:
+        """Run a task of the agent on the step's archive."""
+        source, context = call.source, call.context
+        task = AgentTask(
+            function=function,
+            arguments={**archive_arguments(source), **arguments},
+            progress=call.task,
+            total=source.size,
+            stall_seconds=context.config.stall_timeout,
+        )
+        with open_repository(call.vault, source) as repository:
+            agent = NodeAgent(
+                config=context.config,
+                api=admin_api(call),
+                directory=directory,
+                repository=repository,
+                warn=call.warn,
+                writable=True,
+                is_new_node=bool(context.shared(TargetMachines).planned),
+            )
+            return agent.run(lambda _: task, result)
+
+    def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
+        for problem in restored.problems:
+            retry = f"drkit extract --only {self.source} --path PATH --into DIRECTORY"
+            call.partial(f"files of {self.source}", reason=printable_name(problem), retry=retry)
 
 
 class LoadVolume(_ClaimStep):
-    """Fills an empty volume."""
+    """Fills an empty volume, and reads each file back."""
 
     action = "load-volume"
     retry_options = " --volumes backup"
-    title = "provision the volume on the replacement node and unpack its files"
+    title = "provision the volume on the replacement node; extract its files there and read them back"
     loads_source = True
 
     survived: bool = False
@@ -92,21 +134,20 @@ class LoadVolume(_ClaimStep):
     def run(self, call: StepCall) -> StepResult:
         api, path, restore_id = admin_api(call), claim_path(self.claim), call.context.restore_id
         with self.open_claim(call) as directory:
-            node = directory.node
             was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
-            if not was_interrupted and _has_files(node, directory.path):
+            if not was_interrupted and _has_files(directory):
                 return self._keep_files(call, directory)
             api.patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: restore_id}}})
-            _unpack(call, directory)
-            directory.require_mounted()
-            if directory.is_unpinned and len(call.context.plan.machines) > 1:
-                call.warn(f"{self.source} is a hostPath with its files only on {node.name}: pin its pods to that node")
+            self.report_problems(call, self.run_agent(call, directory, "extract:load", RestoredFiles))
+        if directory.is_unpinned and len(call.context.plan.machines) > 1:
+            node = directory.node.name
+            call.warn(f"{self.source} is a hostPath with its files only on {node}: pin its pods to that node")
         admin_api(call).patch(path, {"metadata": {"annotations": {LOADING_ANNOTATION: None}}})
-        return StepResult()
+        return _COMPARED
 
     def _keep_files(self, call: StepCall, directory: VolumeDirectory) -> StepResult:
-        if call.is_retry and list_volume(directory.node, directory.path).digest == VolumeDetails.of(call.source).digest:
-            return StepResult()
+        if call.is_retry and self.run_agent(call, directory, "extract:is_loaded", _Comparison).is_equal:
+            return _COMPARED
         if not self.survived:
             raise RestoreFailed(
                 f"the volume of {self.claim} is not empty; nothing was changed",
@@ -114,39 +155,6 @@ class LoadVolume(_ClaimStep):
             )
         call.warn(f"{self.source} is not loaded: its volume still has its files")
         return StepResult(skipped=True)
-
-
-class VerifiedVolume(StepResult):
-    """The number of files that were read back."""
-
-    files: int = 0
-
-
-class VerifyVolume(_ClaimStep):
-    """Reads the volume as a backup would."""
-
-    action = "verify-volume"
-    retry_options = " --volumes backup"
-    title = "read the files back; compare names, contents, owners, modes, times and attributes"
-    category = StepCategory.VERIFICATION
-
-    def run(self, call: StepCall) -> VerifiedVolume:
-        loaded = call.context.results.get(LoadVolume(claim=self.claim).id)
-        if loaded and loaded.skipped:
-            return VerifiedVolume(skipped=True)
-        source = call.source
-        with self.open_claim(call) as directory:
-            actual = list_volume(directory.node, directory.path)
-        if actual.digest == VolumeDetails.of(source).digest:
-            return VerifiedVolume(files=actual.files, compared=("volume files",))
-        # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
-        with call.vault.open(source.archive, source.path) as reader:
-            expected = volume_archive.list_archive(ChecksumReader(reader, source))
-        differences = volume_archive.diff_listings(expected, actual) or ["the archive does not match its descriptor"]
-        raise VerificationFailed(
-            f"{source.name} differs from the backup: {', '.join(differences)}",
-            f"check what writes to {directory.path} on {directory.node.name}, then continue with --resume",
-        )
 
 
 class MergeFiles(_ClaimStep):
@@ -191,14 +199,22 @@ class MergeFiles(_ClaimStep):
         # A rehearsal's namespace is its own, and an undo has saved the volume.
         prefer = FROM_BACKUP if request.is_rehearsal or request.is_undo else request.volumes
         with self.open_claim(call) as directory:
-            count, others = merge_files(
-                directory, call.vault, call.source, self.paths or (".",), prefer=prefer, exact=request.is_revert
+            restored = self.run_agent(
+                call,
+                directory,
+                "merge:merge",
+                RestoredFiles,
+                paths=spellings(self.paths or ["."]),
+                exclude=VolumeDetails.of(call.source).exclude,
+                prefer=prefer,
+                exact=request.is_revert,
             )
-        call.note(f"{self.source}: files restored: {count}")
-        if others:
+        self.report_problems(call, restored)
+        call.note(f"{self.source}: files restored: {restored.files}")
+        if restored.kept:
             kept = "added or changed" if prefer == KEEP_EXISTING else "added"
-            call.warn(f"{self.source}: kept what was {kept} since the backup: {format_names(others)}")
-        return StepResult(unverified=bool(others) and prefer == KEEP_EXISTING)
+            call.warn(f"{self.source}: kept what was {kept} since the backup: {printable_name(restored.kept)}")
+        return StepResult(unverified=bool(restored.kept) and prefer == KEEP_EXISTING)
 
 
 class ReattachVolumes(Step):
@@ -216,18 +232,6 @@ class ReattachVolumes(Step):
     def run(self, call: StepCall) -> None:
         infrastructure = call.context.shared(Infrastructure)
         infrastructure.provider.take_over_volumes(infrastructure.desired)
-
-
-def _unpack(call: StepCall, directory: VolumeDirectory) -> None:
-    source = call.source
-    with open_checked(call.vault, source) as reader:
-        blocks = _report_progress(iter(lambda: reader.read(_BLOCK_BYTES), b""), call, source.size)
-        try:
-            directory.node.pipe(volume_archive.replace_command(directory.path), blocks, size=source.size)
-        except SourceFailed as error:
-            while not error.transient and reader.read(_BLOCK_BYTES):
-                pass  # a damaged archive makes tar fail before its checksum is known
-            raise
 
 
 def _connect(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
@@ -285,22 +289,9 @@ def choose_node(nodes: list[Object], preferred: str) -> str:
     raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
 
 
-def list_volume(node: Node, path: str) -> volume_archive.VolumeListing:
-    """List the files under a directory on a node, or raise ``SourceFailed``."""
-    return volume_archive.read_from_node(node, volume_archive.archive_command(path), volume_archive.list_archive)
-
-
-def _has_files(node: Node, path: str) -> bool:
-    command = volume_archive.first_entry_command(path)
-    return bool(volume_archive.read_from_node(node, command, lambda output: output.read(_BLOCK_BYTES)))
-
-
-def _report_progress(blocks: Iterator[bytes], call: StepCall, size: int) -> Iterator[bytes]:
-    sent = 0
-    for block in blocks:
-        sent += len(block)
-        call.task.update(sent, size)
-        yield block
+def _has_files(directory: VolumeDirectory) -> bool:
+    result = directory.node.run(["sh", "-c", _FIRST_ENTRY_SCRIPT, "sh", directory.path], deadline=_PROBE_SECONDS)
+    return result.status != 0 or bool(result.stdout)
 
 
 def claim_path(claim: Ref) -> str:

@@ -37,7 +37,7 @@ def stream_archive(
     Raises:
         VerificationFailed: the archive does not match its checksum.
     """
-    with _attribute_errors_to(source), closing(checked_blocks(vault, source, task)) as blocks:
+    with attribute_errors_to(source), closing(checked_blocks(vault, source, task)) as blocks:
         for block in blocks:
             write(block)
 
@@ -46,7 +46,7 @@ def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Gene
     """Yield the blocks of an archive. See ``stream_archive``."""
     digest = hashlib.sha256()
     size = 0
-    with _attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
+    with attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
         pending = b""
         while block := reader.read(_BLOCK_BYTES):
             if pending:
@@ -57,7 +57,7 @@ def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Gene
             watchdog.note_progress()
             watchdog.raise_if_canceled()
             if task is not None:
-                task.update(size, source.size)
+                task.update(size, source.file_size)
         verify_checksum(source, size, digest.hexdigest())
     yield pending
 
@@ -65,12 +65,13 @@ def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Gene
 @contextmanager
 def open_checked(vault: Vault, source: SourceEntry) -> Iterator[ChecksumReader]:
     """Open a source's archive as a reader that verifies the checksum at end of file."""
-    with _attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
+    with attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
         yield ChecksumReader(reader, source)
 
 
 @contextmanager
-def _attribute_errors_to(source: SourceEntry) -> Iterator[None]:
+def attribute_errors_to(source: SourceEntry) -> Iterator[None]:
+    """Mark the errors of a vault, so that the caller can try another copy of the source."""
     try:
         yield
     except (VerificationFailed, NoSuchPoint, VaultUnreachable, VaultLocked, WrongKey) as error:
@@ -96,17 +97,17 @@ class ChecksumReader:
         watchdog.raise_if_canceled()
         self._count += len(block)
         self._digest.update(block)
-        if self._count > self._source.size or (size and not block):
+        if self._count > self._source.file_size or (size and not block):
             verify_checksum(self._source, self._count, self._digest.hexdigest())
         return block
 
 
 def verify_checksum(source: SourceEntry, size: int, sha256: str) -> None:
     """Raise ``VerificationFailed`` unless size and checksum match the descriptor."""
-    if (size, sha256) != (source.size, source.sha256):
+    if (size, sha256) != (source.file_size, source.sha256):
         raise VerificationFailed(
             f"{source.name}: the archive {source.archive} does not match its checksum "
-            f"({size} bytes, SHA-256 {sha256}; expected {source.size}, {source.sha256})",
+            f"({size} bytes, SHA-256 {sha256}; expected {source.file_size}, {source.sha256})",
             "choose another recovery point (drkit points) and check the vault: drkit verify",
         )
 
@@ -122,7 +123,7 @@ def read_json_archive(vaults: Mapping[str, Vault], source: SourceEntry) -> dict[
         VerificationFailed: the archive does not match its checksum, is too large, or is not a JSON object.
     """
     blocks: list[bytes] = []
-    if source.size <= _MAX_JSON_BYTES:
+    if source.file_size <= _MAX_JSON_BYTES:
         stream_archive(vaults[source.vault], source, blocks.append)
     try:
         parsed = json.loads(b"".join(blocks))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import re
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass
@@ -83,6 +84,18 @@ class SourceTraits(Value):
     """Other kinds whose failure means that the backup could not look for this kind."""
 
 
+class LinkedArchive(Value):
+    """An archive in a linked repository (``Vault.linked``). Several points may refer to the same one."""
+
+    repository: str
+    archive: str
+    archive_id: str
+
+    def record(self) -> bytes:
+        """Return the file that stands for the archive in the vault, so that Borg alone can find it."""
+        return f"repository={self.repository}\narchive={self.archive}\nid={self.archive_id}\n".encode()
+
+
 class SourceEntry(Value):
     """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
 
@@ -107,6 +120,13 @@ class SourceEntry(Value):
     """The document of the kind's ``Details``. A summary omits it."""
     path: str = ""
     traits: SourceTraits = SourceTraits()
+    linked: LinkedArchive | None = None
+    """Where the content is, if the vault has only its record."""
+
+    @property
+    def file_size(self) -> int:
+        """The size of the file in the vault."""
+        return len(self.linked.record()) if self.linked else self.size
 
     @property
     def location(self) -> FileLocation:
@@ -283,6 +303,7 @@ def _is_database(entry: Any) -> bool:
     traits = SourceTraits.model_validate(entry["traits"])
     return (
         entry["name"].partition("/")[0] == entry["kind"]
+        and not entry.get("linked")
         and traits.group == DATABASES
         and traits.removable
         and not (traits.usable_if_partial or traits.listed_with)
@@ -364,6 +385,11 @@ def decode_summary(comment: str, verifier: Verifier) -> Summary:
         raise VerificationFailed(_MALFORMED) from error
     verifier.check(body, key, signature, database_kinds=_database_kinds(document))
     return _parse(Summary, {**document, "delegated": key not in verifier.keys})
+
+
+def linked_repositories(comment: str) -> set[str]:
+    """Return the repositories that a summary refers to, whichever key has signed it."""
+    return set(re.findall(r'"repository":"([0-9a-f]{32})"', _unpack_summary(comment)[0].decode(errors="replace")))
 
 
 def _unpack_summary(comment: str) -> tuple[bytes, str]:

@@ -42,12 +42,12 @@ from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
-from tests.contract.restore.test_volume_round_trip import NODES, Cluster
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
 from tests.support.restore.step_runner import MACHINE, FakeStep, make_backups, make_plan, run_plan
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.volume_site import NODES, Cluster
 
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"

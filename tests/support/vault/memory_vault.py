@@ -5,15 +5,22 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import cached_property
 
+from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.sources.kinds import kind_of
 from drkit.steps.source import Source
+from drkit.vault.borg import BorgVault
+from drkit.vault.borg_command import Repository
 from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.vault import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
 
@@ -37,6 +44,20 @@ class MemoryVault:
         self.identity = f"memory-{name}"
         self.cache_key = hashlib.sha256(name.encode()).digest()
         self._entries: dict[str, _Entry] | None = None
+
+    def linked_name(self, cluster: str, source: str) -> str:
+        self._repository()
+        return hashlib.sha256(f"{cluster} {source}".encode()).hexdigest()[:32]
+
+    def linked(self, name: str) -> BorgVault:
+        """Return a real repository, because only Borg itself reads and writes those."""
+        return self._beside.linked(name)
+
+    @cached_property
+    def _beside(self) -> BorgVault:
+        directory = tempfile.mkdtemp(prefix="linked-")
+        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        return BorgVault(self.name, Repository(f"{directory}/vault", VaultSsh(), None, "lz4", 60), "passphrase")
 
     def create(self) -> bool:
         if self._entries is not None:

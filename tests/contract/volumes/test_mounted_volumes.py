@@ -30,11 +30,11 @@ from drkit.sources.volumes import volume_archive
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from tests.contract.backup.test_multiple_vaults import Vaults
-from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.volume_site import VOLUMES, Cluster, Restore
 from tests.support.waiting import until
 
 PODS = resource("pods", "Pod")

@@ -4,13 +4,14 @@ import os
 import subprocess
 from pathlib import Path
 
+from drkit.sources.volumes.volume_archive import nested_mounts_command
+
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.volume_section import VolumeSelector
-from drkit.sources.volumes.volume_archive import nested_mounts_command
 from drkit.sources.volumes.volume_source import volume_sources
-from tests.contract.restore.test_volume_round_trip import Cluster
 from tests.support.kube.api_server import memory_api
+from tests.support.volume_site import Cluster
 
 
 def test_folder_that_moves_during_the_backup_is_named(tmp_path: Path) -> None:

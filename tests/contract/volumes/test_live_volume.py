@@ -12,16 +12,16 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from drkit.sources.volumes.volume_merge import merge_files
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.sources.volumes.volume_claims import ClaimAccess
-from drkit.sources.volumes.volume_merge import merge_files
 from tests.contract.restore.test_mounted_volumes import contents
-from tests.contract.restore.test_volume_round_trip import NAME, Cluster
 from tests.support.kube.api_server import memory_api
 from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.volume_site import NAME, Cluster
 
 CREATE = "CREATE TABLE notes (body); INSERT INTO notes VALUES ('backup');"
 WAL, CHECKPOINT = "PRAGMA journal_mode = WAL;", "PRAGMA wal_checkpoint(TRUNCATE);"

@@ -1,0 +1,133 @@
+"""Maintaining the linked repositories beside a vault: pruning them, and reading a share of each.
+
+Their host cannot list them, so they are known from the recovery points and from this machine's record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+
+from drkit.backup.prepare_vaults import ABANDONED_AFTER
+from drkit.backup.survey_vaults import damage_error
+from drkit.common import state
+from drkit.common.errors import DrkitError, NoRepository, VaultLocked
+from drkit.common.progress import Reporter
+from drkit.common.state_files import StateFile
+from drkit.common.values import Timestamp
+from drkit.steps.source_kind import RepositoryShare
+from drkit.vault.local_state import acquire_vault_lock, record_path
+from drkit.vault.points import archive_names
+from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
+from drkit.vault.points.point import Point
+from drkit.vault.site import Site
+from drkit.vault.vault import Vault
+
+_DAY = 86400.0
+_MIN_SHARE_BYTES = 64 * 1024**2
+"""Reading less would take no less time."""
+
+
+def written_repositories(vault: Vault, cluster: str) -> StateFile[dict[str, str]]:
+    """Return the source of each repository that this machine has written to. An interrupted one is in no point."""
+    return StateFile(record_path(vault, cluster, "linked"), dict[str, str], default={})
+
+
+def entries_by_repository(points: Iterable[Point], vault: str) -> dict[str, list[SourceEntry]]:
+    """Return the backups in each linked repository of a vault, in the order of the points."""
+    entries: dict[str, list[SourceEntry]] = {}
+    for entry in (entry for point in points for entry in point.copies_in(vault)):
+        if entry.linked:
+            entries.setdefault(entry.linked.repository, []).append(entry)
+    return entries
+
+
+def prune_linked(
+    site: Site, points: Sequence[Point], removed: dict[str, list[str]], now: datetime, reporter: Reporter
+) -> None:
+    """Delete the linked archives that no point needs after the ``removed`` ones, by vault, are gone.
+
+    Raises:
+        DrkitError: the first error of a repository. The others are pruned nevertheless.
+    """
+    failures = []
+    for name, point_ids in removed.items():
+        vault, before = site.vaults[name], entries_by_repository(points, name)
+        after = entries_by_repository((point for point in points if point.id not in point_ids), name)
+        record = written_repositories(vault, site.slug)
+        sources = record.read() | {repository: entries[0].name for repository, entries in before.items()}
+        record.write(sources)  # a repository that is skipped now may be in no point the next time
+        for repository, source in sources.items():
+            needed, known = (_archives(entries.get(repository, ())) for entries in (after, before))
+            try:
+                _prune_repository(vault.linked(repository), source, needed, known - needed, now, reporter)
+            except VaultLocked:
+                reporter.note(f"{source}: its repository is in use, and is pruned the next time")
+            except DrkitError as error:
+                if needed or not isinstance(error, NoRepository):
+                    failures.append(error)
+    for failure in failures[1:]:
+        reporter.warn(failure.message)
+    if failures:
+        raise failures[0]
+
+
+def _archives(entries: Iterable[SourceEntry]) -> set[LinkedArchive]:
+    return {entry.linked for entry in entries if entry.linked}
+
+
+def _prune_repository(
+    repository: Vault,
+    source: str,
+    needed: Collection[LinkedArchive],
+    released: Collection[LinkedArchive],
+    now: datetime,
+    reporter: Reporter,
+) -> None:
+    def list_names() -> list[str]:
+        present = {archive.name: archive.archive_id for archive in repository.archives()}
+        if missing := sorted(item.archive for item in needed if present.get(item.archive) != item.archive_id):
+            raise damage_error(f"archives of {source} are missing or changed; no space was freed there", missing)
+        return list(present)
+
+    with acquire_vault_lock(repository, "drkit prune", 0, reporter):
+        names = [item.archive for item in needed], [item.archive for item in released]
+        if expired := expired_archives(list_names(), *names, now):
+            with reporter.task(f"{source}: removing {len(expired)} archives"):
+                repository.delete(expired)
+                list_names()  # compaction makes a concurrent deletion final
+                repository.compact()
+
+
+def expired_archives(
+    present: Iterable[str], needed: Sequence[str], released: Sequence[str], now: datetime
+) -> list[str]:
+    """Return the archives to delete. One that is newer than all in points may be a running backup, or its checkpoint.
+
+    Args:
+        needed: the archives of the points that stay.
+        released: those of the removed points.
+    """
+    times = {name: time for name in present if (time := archive_names.point_time(name))}
+    newest = max(filter(None, map(archive_names.point_time, needed)), default=now - ABANDONED_AFTER)
+    return [name for name, time in times.items() if name not in needed and (name in released or time < newest)]
+
+
+def last_shares(cluster: str) -> StateFile[dict[str, datetime]]:
+    """Return when this machine last read its share of each linked repository."""
+    path = state.state_dir() / "verify" / f"{archive_names.slug(cluster)}.shares.json"
+    return StateFile(path, dict[str, Timestamp], default={})
+
+
+def due_share(last: datetime | None, now: datetime, cycle: float, size: int) -> RepositoryShare:
+    """Return the share that is due. It follows the clock, so that all machines together read everything in each cycle.
+
+    Args:
+        last: the time of the previous read. Without one, the share is that of a day.
+        cycle: in seconds.
+        size: the approximate bytes in the repository.
+    """
+    cycle = max(cycle, _DAY)
+    elapsed = (now - last).total_seconds() if last and last <= now else _DAY
+    share = min(1.0, max(elapsed / cycle, _MIN_SHARE_BYTES / max(size, 1)))
+    return RepositoryShare(start=(now.timestamp() / cycle - share) % 1, share=share)

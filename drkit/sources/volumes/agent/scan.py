@@ -1,0 +1,135 @@
+"""Listing a volume as Borg will see it, at a thirtieth of Borg's cost. The volume is the working directory."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from borg.constants import CACHE_TAG_NAME
+from borg.helpers.fs import dir_is_cachedir
+from borg.patterns import parse_pattern
+
+from drkit.sources.volumes.agent.controller import Controller
+
+STAGING = ".drkit-restore"
+NEVER_BACKED_UP = ("lost+found", STAGING)
+"""Names in the volume's root. A new ext4 file system has the first."""
+_OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_MAX_RESTORABLE_BYTES = 4000
+"""Linux limits a path to 4,096 bytes, and a restore may prefix it with its staging directory."""
+
+Entry = tuple[str, os.stat_result]
+
+
+class Walk:
+    """The entries of the volume that a backup stores.
+
+    Attributes:
+        mounts: the directories that are on another file system, and were not entered.
+        caches: those with a CACHEDIR.TAG, of which only that file counts.
+    """
+
+    def __init__(self, controller: Controller, exclude: Sequence[str] = ()) -> None:
+        self.mounts: list[str] = []
+        self.caches: list[str] = []
+        self._controller = controller
+        self._patterns = [parse_pattern(f"sh:{pattern}") for pattern in exclude]
+        self._device = os.lstat(".").st_dev
+
+    def below(self, path: str = ".") -> Iterator[Entry]:
+        """Yield all entries below a directory, each directory before its contents."""
+        return self._enter(path, path, None)
+
+    def _enter(self, path: str, name: str, parent: int | None) -> Iterator[Entry]:
+        try:
+            handle = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
+        except OSError:  # it was removed, or else Borg reports it
+            return
+        try:
+            entries = self._list(path, handle)
+            yield from entries
+            for child, status in entries:
+                if stat.S_ISDIR(status.st_mode) and status.st_dev != self._device:
+                    self.mounts.append(child)
+                elif stat.S_ISDIR(status.st_mode):
+                    yield from self._enter(child, child.rpartition("/")[2], handle)
+        finally:
+            os.close(handle)
+
+    def _list(self, path: str, handle: int) -> list[Entry]:
+        names, prefix = os.listdir(handle), "" if path == "." else f"{path}/"
+        if CACHE_TAG_NAME in names and dir_is_cachedir(path):
+            self.caches.append(path)
+            names = [CACHE_TAG_NAME]
+        if not prefix:
+            names = [name for name in names if name not in NEVER_BACKED_UP]
+        for pattern in self._patterns:
+            names = [name for name in names if not pattern.match(prefix + name)]
+        entries = []
+        for name in names:
+            self._controller.steps += 1
+            try:  # noqa: SIM105 - suppress would add a sixth to the time
+                entries.append((prefix + name, os.lstat(name, dir_fd=handle)))
+            except OSError:
+                pass
+        return entries
+
+
+class Listing:
+    """What one walk has found.
+
+    Attributes:
+        digest: a hash of all names, inodes, sizes and times. Every change to a file or its metadata moves its ctime.
+        changed_at: the newest ctime, in nanoseconds.
+        changed: the files with a ctime after ``since``.
+        directories: their paths by inode.
+        too_long: the directories whose files no restore can create.
+        has_postgres: whether a PostgreSQL server is running on these files.
+    """
+
+    def __init__(self, walk: Walk, since: int) -> None:
+        self.files = self.bytes = self.changed_at = 0
+        self.changed: list[str] = []
+        self.directories: dict[int, str] = {}
+        self.too_long: list[str] = []
+        self.has_postgres = False
+        hasher = hashlib.sha256()
+        for path, status in _with_root(walk):
+            ctime = status.st_ctime_ns
+            hasher.update(os.fsencode(f"{path}\0{status.st_ino} {status.st_size} {status.st_mtime_ns} {ctime}\0"))
+            self.changed_at = max(self.changed_at, ctime)
+            if stat.S_ISDIR(status.st_mode):
+                self._add_directory(path, status)
+                continue
+            if stat.S_ISREG(status.st_mode):
+                self.files += 1
+                self.bytes += status.st_size
+            if ctime >= since:
+                self.changed.append(path)
+            self.has_postgres |= path.endswith("postmaster.pid")
+        self.digest, self.mounts, self.caches = hasher.hexdigest(), walk.mounts, walk.caches
+
+    def _add_directory(self, path: str, status: os.stat_result) -> None:
+        self.directories[status.st_ino] = path
+        if len(os.fsencode(path)) > _MAX_RESTORABLE_BYTES:
+            self.too_long.append(path)
+
+    def moved_since(self, earlier: Listing) -> list[str]:
+        """Return the topmost directories that had another path in an earlier listing."""
+        moved = {path for inode, path in self.directories.items() if earlier.directories.get(inode, path) != path}
+        return sorted(path for path in moved if path.rpartition("/")[0] not in moved)
+
+
+def _with_root(walk: Walk) -> Iterator[Entry]:
+    yield ".", os.lstat(".")
+    yield from walk.below()
+
+
+def find(path: str) -> os.stat_result | None:
+    """Return the status of an entry, if there is one."""
+    with suppress(OSError):
+        return os.lstat(path)
+    return None

@@ -1,0 +1,173 @@
+"""The Job in which the agent reads or fills one volume, on the node that has it.
+
+The container only waits, and drkit starts the agent in it. So the passphrase is in no object and no log, and the Job
+ends soon after drkit disconnects.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, PodProcess, list_items
+from drkit.common import process, watchdog
+from drkit.common.config.model import Config
+from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.common.waiting import NotReady, wait_for
+
+VOLUME_PATH, CACHE_PATH = "/volume", "/cache"
+_CONTAINER = "agent"
+_LABELS = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume"}
+_START_SECONDS = 300.0
+_IN_USE = "/tmp/in-use"  # noqa: S108 - in the container
+_WAIT_SCRIPT = f"sleep 120; until flock --nonblock {_IN_USE} true; do flock {_IN_USE} true; sleep 60; done"
+_HOPELESS = frozenset({"ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"})
+_TO_READ = ("DAC_OVERRIDE", "FOWNER")
+"""The second keeps access times as they are."""
+_TO_WRITE = (*_TO_READ, "CHOWN", "FSETID", "MKNOD", "SETFCAP")
+
+_log = logging.getLogger(__name__)
+
+
+class JobNotStarted(SourceFailed):
+    """A volume's Job was refused, or its pod does not start."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class VolumeMounts:
+    """What a Job gets of its node: the volume, and the cache of its repository."""
+
+    node: str
+    volume: str
+    cache: str
+    writable: bool
+
+
+@dataclass(frozen=True)
+class RunningJob:
+    """The pod of a Job."""
+
+    api: KubeClient
+    namespace: str
+    pod: str
+
+    def start_python(self, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
+        argv = ["flock", "--shared", _IN_USE, "nice", "-n", "10", "ionice", "-t", "-c", "2", "-n", "7"]
+        return self.api.execute(self.namespace, self.pod, _CONTAINER, [*argv, "python3", *arguments], stdin=True)
+
+
+@contextmanager
+def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator[RunningJob]:
+    """Yield a Job whose pod runs, and delete it afterwards. After an error, it stays until its agent has cleaned up.
+
+    Raises:
+        JobNotStarted: with the reason that Kubernetes gives.
+    """
+    job, namespace = build_job(config, mounts), config.volume_job_namespace
+    name, jobs = fields.name(job), f"/apis/batch/v1/namespaces/{namespace}/jobs"
+    try:
+        _create(api, config, jobs, job)
+        with watchdog.own_deadline():
+            pod = wait_for(
+                f"the pod of Job {namespace}/{name}",
+                lambda: _running_pod(api, namespace, name),
+                seconds=_START_SECONDS,
+                interval=0.5,
+                error=JobNotStarted,
+            )
+    except KubeRefused as error:
+        _delete(api, f"{jobs}/{name}")
+        raise JobNotStarted(f"cannot start a Job in namespace {namespace}: {error.reason}") from error
+    except BaseException:
+        _delete(api, f"{jobs}/{name}")
+        raise
+    yield RunningJob(api, namespace, pod)
+    _delete(api, f"{jobs}/{name}")
+
+
+def _create(api: KubeClient, config: Config, jobs: str, job: Object) -> None:
+    try:
+        api.create(jobs, job)
+    except KubeRefused as error:
+        if error.status == HTTPStatus.CONFLICT:  # from a retry of this request
+            return
+        if error.status != HTTPStatus.NOT_FOUND or config.kubernetes:  # Helm must own its namespace
+            raise
+        name, labels = config.volume_job_namespace, {"pod-security.kubernetes.io/enforce": "privileged"}
+        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+        api.apply(f"/api/v1/namespaces/{name}", namespace, dry_run=False)
+        api.create(jobs, job)
+
+
+def _running_pod(api: KubeClient, namespace: str, job: str) -> str:
+    for pod in list_items(api, f"/api/v1/namespaces/{namespace}/pods", selector=f"job-name={job}"):
+        phase = fields.text(pod, "status", "phase")
+        if phase == "Running":
+            return fields.name(pod)
+        container: Object = next(iter(fields.items(pod, "status", "containerStatuses")), {})
+        reason = fields.text(container, "state", "waiting", "reason") or fields.text(pod, "status", "reason")
+        if phase in {"Failed", "Succeeded"} or reason in _HOPELESS:
+            raise JobNotStarted(f"the pod {namespace}/{fields.name(pod)} does not start: {reason or phase}")
+        raise NotReady(reason)
+    raise NotReady("it has no pod")
+
+
+def _delete(api: KubeClient, job: str) -> None:
+    try:
+        with process.cleaning_up():
+            api.delete(job)
+    except SourceFailed as error:
+        _log.info("cannot delete %s, which ends by itself: %s", job, error.message)
+
+
+def build_job(config: Config, mounts: VolumeMounts) -> Object:
+    """Return a Job that has root's access to one volume, and neither a token nor any other path of its node."""
+    image = str(config.volume_job_image)
+    container = {
+        "name": _CONTAINER,
+        "image": image,
+        "imagePullPolicy": "IfNotPresent" if "/" in image else "Never",
+        "command": ["tini", "-g", "--", "sh", "-c", _WAIT_SCRIPT],
+        "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}},
+        "volumeMounts": [
+            {"name": "volume", "mountPath": VOLUME_PATH, "readOnly": not mounts.writable},
+            {"name": "cache", "mountPath": CACHE_PATH},
+            {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108 - in the container
+        ],
+        "securityContext": {
+            "runAsUser": 0,
+            "runAsGroup": 0,
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "seccompProfile": {"type": "RuntimeDefault"},
+            "capabilities": {"drop": ["ALL"], "add": list(_TO_WRITE if mounts.writable else _TO_READ)},
+        },
+    }
+    pull_secrets = config.kubernetes.image_pull_secrets if config.kubernetes else []
+    pod = {
+        "nodeName": mounts.node,
+        "tolerations": [{"operator": "Exists"}],
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "dnsPolicy": "Default",  # a restore must not need the cluster's DNS
+        "imagePullSecrets": [{"name": name} for name in pull_secrets],
+        "containers": [container],
+        "volumes": [
+            {"name": "volume", "hostPath": {"path": mounts.volume, "type": "Directory"}},
+            {"name": "cache", "hostPath": {"path": mounts.cache, "type": "DirectoryOrCreate"}},
+            {"name": "tmp", "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}},
+        ],
+    }
+    template = {"metadata": {"labels": _LABELS}, "spec": pod}
+    return {
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": {"name": f"volume-{secrets.token_hex(5)}", "labels": _LABELS},
+        "spec": {"backoffLimit": 0, "ttlSecondsAfterFinished": 0, "template": template},
+    }

@@ -1,0 +1,115 @@
+"""Backing up a volume and filling a new one, on each route between the node and the vault."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from drkit.cluster.kube.api import Object
+from drkit.common.errors import BackupFailed, RestoreFailed
+from drkit.common.values import Ref
+from drkit.sources.volumes import volume_steps
+from tests.support import ROOT
+from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners requires root")
+
+
+@needs_root
+@pytest.mark.parametrize("route", ["site", "over_ssh", "relayed", "direct"])
+def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
+    site: VolumeSite = request.getfixturevalue(route)
+    create_unusual_files(site.root)
+    before, entry = snapshot(site.root), site.back_up()
+    assert (entry.details["files"], entry.details["warnings"]) == (8, [])
+    assert entry.added < 1_000_000 < 2**31 < entry.size
+    site.cluster.path = site.directory / "new volume"
+    site.cluster.claim["spec"] = {}
+    assert site.load().compared == ("volume files",)
+    assert snapshot(site.root) == before
+    assert (site.steps.messages, site.steps.unrestored) == ([], [])
+
+
+@needs_root
+def test_guide_restores_a_volume_with_borg_alone(site: VolumeSite) -> None:
+    create_unusual_files(site.root)
+    site.back_up()
+    guide = (ROOT / "docs/guides/volumes.md").read_text().partition("## Restore with Borg alone")[2]
+    script = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)[0]
+    settings = {"VAULT": site.directory / "vault", "PASSPHRASE_FILE": site.directory / "passphrase", "SOURCE": SOURCE}
+    for name, value in settings.items():
+        script = re.sub(rf"(?m)^{name}=.*", f"{name}='{value}'", script)
+    (output := site.directory / "by hand").mkdir()
+    environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "HOME": str(site.directory)}
+    subprocess.run(["sh", "-ec", script], cwd=output, env=environment, check=True)
+    assert snapshot(output) | {".": None} == snapshot(site.root) | {".": None}  # Borg sets the root's time too early
+
+
+def test_load_replaces_only_files_of_an_interrupted_attempt(site: VolumeSite) -> None:
+    (site.root / "mine").write_text("as it was")
+    site.back_up()
+    (site.root / "mine").write_text("existing data")
+    for resumed in (False, True):
+        with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
+            site.load(resumed=resumed)
+    assert site.load(survived=True).skipped
+    assert contents(site.root) == {"mine": b"existing data"}
+    site.cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING_ANNOTATION: "restore-1"}
+    (site.root / "of another/copy").mkdir(parents=True)
+    site.load()
+    assert [path.name for path in site.root.iterdir()] == ["mine"]
+    assert contents(site.root) == {"mine": b"as it was"}
+    assert site.load(resumed=True).compared, "drkit may be killed between the last file and the journal's entry"
+
+
+def test_name_that_cannot_be_created_costs_only_itself(site: VolumeSite) -> None:
+    (site.root / "other").write_text("content")
+    script = "for _ in $(seq 17); do mkdir $0; cd -P $0; done; echo deep >file"
+    subprocess.run(["bash", "-ec", script, "d" * 250], cwd=site.root, check=True)
+    (warning,) = site.back_up().details["warnings"]
+    assert "nested too deeply to be restored" in warning
+    for restore in (site.load, site.merge):
+        site.lose_files()
+        restore()
+        assert (site.root / "other").read_text() == "content"
+        assert [reason.partition(":")[0] for _, reason, _ in site.steps.unrestored] == [
+            "not restored (File name too long)"
+        ]
+    site.lose_files()
+
+
+def test_claim_that_was_refused_makes_the_restore_partial(site: VolumeSite) -> None:
+    site.back_up()
+    site.cluster.claim["metadata"]["name"] = "other"
+    site.load()
+    assert [reason for _, reason, _ in site.steps.unrestored] == ["claim docfast/uploads not found"]
+
+
+def test_volume_that_is_not_a_node_directory_fails_the_source(site: VolumeSite) -> None:
+    """Write access to the parent directory must not expose other files of the node through a symlink."""
+    (site.directory / "link").symlink_to(site.root)
+    original = site.cluster.api.objects[VOLUMES.path][0]["spec"]
+    specs: list[tuple[Object, str]] = [
+        ({"csi": {"driver": "csi.hetzner.cloud"}, "volumeMode": "Block"}, "is a raw block device"),
+        ({"hostPath": {"path": "/srv/../etc"}}, "has the invalid path"),
+        ({"hostPath": {"path": "/"}}, "has the invalid path"),
+        ({"hostPath": {"path": "/nowhere/at all"}}, "not a readable directory"),
+        ({"hostPath": {"path": str(site.directory / "link")}}, "not a readable directory"),
+    ]
+    for spec, message in specs:
+        pinned = {**spec, "nodeAffinity": original["nodeAffinity"], "claimRef": original["claimRef"]}
+        site.cluster.api.objects[VOLUMES.path] = [{"metadata": {"name": "pv-1"}, "spec": pinned}]
+        with pytest.raises(BackupFailed, match=message):
+            site.back_up()
+
+
+def test_unknown_node_and_missing_claim_are_reported(site: VolumeSite) -> None:
+    with pytest.raises(BackupFailed, match="is on k3s-w1, which is not a node"):
+        site.back_up(node=lambda _: None)
+    with pytest.raises(BackupFailed, match="claim docfast/other not found"):
+        site.back_up(claim=Ref("docfast", "other"))

@@ -1,0 +1,208 @@
+"""A cluster with one volume. Borg, the vault and the node are real; the API is in memory.
+
+The test acts as the provisioner and reacts only to the claim's selected-node annotation.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.backup.create_point import create_point
+from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.nodes.node import Node
+from drkit.common.clock import Clock, SystemClock
+from drkit.common.config.sections import Target
+from drkit.common.progress import PlainReporter
+from drkit.common.values import Ref
+from drkit.sources.volumes import node_agent, volume_steps
+from drkit.sources.volumes.volume_source import ClaimSource
+from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles
+from drkit.steps.step import Step
+from drkit.target.machines import NewNode
+from drkit.vault.borg import BorgVault
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.site import open_site
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
+from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
+
+CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
+VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)
+NODES = resource("nodes", "Node", namespaced=False)
+HOST = "kubernetes.io/hostname"
+NAME = Ref("docfast", "uploads")
+SOURCE = f"volumes/{NAME}"
+
+
+def volume(name: str, path: Path) -> Object:
+    """Return a PersistentVolume as local-path creates it."""
+    term = {"matchExpressions": [{"key": HOST, "operator": "In", "values": ["host-of-w1"]}]}
+    affinity = {"required": {"nodeSelectorTerms": [term]}}
+    return {
+        "metadata": {"name": name},
+        "spec": {
+            "hostPath": {"path": str(path)},
+            "nodeAffinity": affinity,
+            "claimRef": {"namespace": NAME[0], "name": NAME[1]},
+        },
+    }
+
+
+class Cluster:
+    """One node, one claim, and a provisioner that binds the claim once its node is selected."""
+
+    def __init__(self, api: MemoryApi, directory: Path) -> None:
+        self.api, self.path = api, directory / "volume"
+        api.resources += [CLAIMS, VOLUMES, NODES]
+        api.add(NODES, {"metadata": {"name": "k3s-w1", "labels": {HOST: "host-of-w1"}}, "spec": {}})
+        self.claim: Object = {"metadata": {"namespace": NAME[0], "name": NAME[1]}, "spec": {}}
+        api.add(CLAIMS, self.claim)
+        api.add(VOLUMES)
+        api.on_request = lambda _: self._provision()
+
+    def bind(self) -> None:
+        """Bind the claim to its volume."""
+        self.path.mkdir(exist_ok=True)
+        self.claim["spec"]["volumeName"] = "pv-1"
+        self.api.objects[VOLUMES.path] = [volume("pv-1", self.path)]
+
+    def _provision(self) -> None:
+        (claim,) = self.api.objects[CLAIMS.path]
+        selected_node = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
+        if selected_node == "k3s-w1" and "volumeName" not in claim["spec"]:
+            self.claim = claim
+            self.bind()
+
+    def source(self, node: Node) -> ClaimSource:
+        return ClaimSource(NAME, connect(self.api.access), {"k3s-w1": node}.get)
+
+
+class VolumeSite:
+    """The cluster, its node and a vault. ``entry`` is the newest backup of the volume at ``root``."""
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster, self.directory = cluster, directory
+        self.node: Node = LocalNode("k3s-w1")
+        cluster.bind()
+        (directory / "passphrase").write_text("only for this test\n")
+        self.configure()
+
+    def configure(self, vault: dict[str, Any] | None = None, **settings: Any) -> None:
+        vaults = {"cluster": {"url": "vault", "passphrase": {"file": "passphrase"}, **(vault or {})}}
+        (self.directory / "drkit.yaml").write_text(json.dumps({"vaults": vaults, **settings}, default=str))
+        self.site = open_site(self.directory / "drkit.yaml")
+
+    @property
+    def root(self) -> Path:
+        return self.cluster.path
+
+    @property
+    def repository(self) -> BorgVault:
+        vault = self.site.vaults["cluster"]
+        return vault.linked(vault.linked_name(self.site.slug, SOURCE))
+
+    def back_up(self, clock: Clock | None = None, **options: Any) -> SourceEntry:
+        source = replace(self.cluster.source(self.node), **options)
+        (self.entry,) = create_point(self.site, [source], clock or SystemClock(), PlainReporter()).descriptor.sources
+        return self.entry
+
+    def lose_files(self) -> None:
+        shutil.rmtree(self.root)
+        self.root.mkdir()
+
+    def load(self, *, resumed: bool = False, survived: bool = False) -> Any:
+        """Fill the volume as a rebuild does."""
+        return self._run(LoadVolume(claim=NAME, source=SOURCE, survived=survived), is_retry=resumed)
+
+    def merge(self, path: str = ".", **request: Any) -> Any:
+        """Restore files into the volume while it is in use."""
+        return self._run(MergeFiles(claim=NAME, source=SOURCE, paths=(path,)), is_retry=False, **request)
+
+    def _run(self, step: Step, *, is_retry: bool, **request: Any) -> Any:
+        entry = self.entry.replace(details={**self.entry.details, "node": MACHINE.old_node})
+        api, plan = connect(self.cluster.api.access), make_plan(step, **request)
+        config = self.site.config.model_copy(update={"targets": {plan.target: Target()}})
+        self.steps = StepRunner(plan, [entry], self.site.vaults, config=config, api=api, restore_id="restore-1")
+        self.steps.add_machine(MACHINE, NewNode(self.node.name, "agent", ()), self.node)
+        return self.steps.run(step, is_retry=is_retry)
+
+
+@contextmanager
+def volume_site(directory: Path) -> Iterator[VolumeSite]:
+    with pytest.MonkeyPatch.context() as patch, memory_api() as api:
+        for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+            patch.setenv(variable, str(directory / variable))
+        patch.setattr(node_agent, "NODE_CACHE", str(directory / "cache of the node"))
+        yield VolumeSite(Cluster(api, directory), directory)
+
+
+def contents(root: Path) -> dict[str, object]:
+    paths = (path for path in root.rglob("*") if path.is_symlink() or not path.is_dir())
+    return {str(path.relative_to(root)): path.readlink() if path.is_symlink() else path.read_bytes() for path in paths}
+
+
+def snapshot(root: Path) -> dict[str, object]:
+    """Return all that a restore must keep of each entry. Of a large file, that is its end and its holes."""
+    found: dict[str, object] = {}
+    for path in (path for path in (root, *root.rglob("*")) if not path.is_socket()):
+        status, content = path.lstat(), b""
+        if path.is_symlink():
+            content = bytes(path.readlink())
+        elif path.is_file():
+            with path.open("rb") as file:
+                file.seek(max(0, status.st_size - 1_000_000))
+                content = file.read() + b"%d %d" % (status.st_nlink, status.st_blocks < 20_000)
+        attributes = {name: os.getxattr(path, name) for name in os.listxattr(path, follow_symlinks=False)}
+        metadata = status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns
+        found[str(path.relative_to(root))] = (*metadata, content, attributes)
+    return found
+
+
+def create_unusual_files(directory: Path) -> None:
+    """Create files with every kind of unusual name, type and metadata."""
+    (directory / "two\nlines").write_bytes(b"x" * 300_000)
+    os.chown(directory / "two\nlines", 1234, 5678)
+    (directory / os.fsdecode(b"\xff\xfe not UTF-8")).write_text("bytes")
+    plain = directory / "plain"
+    plain.write_text("content")
+    plain.chmod(0o4750)
+    os.setxattr(plain, "user.note", b"v\n\x00\xff")
+    os.utime(plain, ns=(1, 1_600_000_000_123_456_789))
+    os.link(plain, directory / "one more name")
+    (directory / "link").symlink_to("/etc/shadow")
+    (directory / "dangling").symlink_to("nowhere\nat all")
+    with (directory / "holes").open("wb") as file:
+        file.seek(1 << 31)
+        file.write(b"end")
+        file.seek(5_000_000)
+        file.write(b"middle")
+    deep = directory / ("d" * 200) / ("e" * 200)
+    deep.mkdir(parents=True)
+    (deep / ("f" * 200)).write_text("deep")
+    deep.parent.chmod(0o1777)
+    for name, seconds in (("from 1960", -315_000_000), ("from 2200", 7_258_000_000)):
+        (directory / name).touch()
+        os.utime(directory / name, (0, seconds))
+    entries = (1, 7, -1), (2, 7, 4321), (4, 5, -1), (16, 7, -1), (32, 0, -1)  # as in linux/posix_acl_xattr.h
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(deep, "system.posix_acl_access", acl)
+    os.setxattr(deep, "system.posix_acl_default", acl)
+    (directory / "-rf").mkdir(mode=0o711)
+    os.mkfifo(directory / "pipe", 0o620)
+    with socket.socket(socket.AF_UNIX) as listener:
+        directory_fd = os.open(directory, os.O_RDONLY)
+        listener.bind(f"/proc/self/fd/{directory_fd}/socket")
+        os.close(directory_fd)
+    directory.chmod(0o2770)
