@@ -16,9 +16,11 @@ import pytest
 
 from drkit.backup.descriptor_budget import MAX_DETAILS_BYTES
 from drkit.backup.inspect_points import show_point
+from drkit.backup.transfer_sources import start_transfers
 from drkit.backup.verify_run import VerifyReport, VerifyRequest, verify
 from drkit.cli.restore_options import parse_taken
 from drkit.common import process
+from drkit.common.clock import SystemClock
 from drkit.common.config.command_section import VerifyConfig
 from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
@@ -171,6 +173,9 @@ class SourceKindSuite:
 
     def test_faulty_source_costs_only_itself(self, world: EveryKind, name: str, kind: str) -> None:
         healthy = world.sources(name, NEIGHBOR)
+        with start_transfers(world.site, healthy, SystemClock(), PlainReporter()) as transfers:
+            transfers.wait(None)
+        healthy = [transfers.results().get((source.name, source.vaults[0]), source) for source in healthy]
         world.back_up([*(FaultySource(healthy[0], fault) for fault in FAULTS), *healthy])
         entries = {entry.name: entry for entry in show_point(world.site, "latest").sources}
         assert {name for name, entry in entries.items() if entry.ok} == {name, NEIGHBOR, f"{kind}/close"}
@@ -205,6 +210,8 @@ class SourceKindSuite:
             "open",
             lambda archive, path="": (hang if path == entry.path else read)(archive, path),
         )
+        if entry.linked:
+            monkeypatch.setattr(world.vaults[entry.vault], "linked", hang)
         world.neighbor.unlink()
         request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare")
         with pytest.raises(RestoreFailed, match="no progress") as stopped:

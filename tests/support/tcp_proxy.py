@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -24,6 +24,8 @@ class CuttingProxy:
         self.limit: int | None = None
         self._forwarded = 0
         self._counts_upstream = True
+        self.on_limit: Callable[[], object] | None = None
+        """Called once instead of dropping the connection, which waits meanwhile."""
         self.cuts = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -38,6 +40,11 @@ class CuttingProxy:
         self._forwarded = 0
         self._counts_upstream = not downstream
         self.limit = limit
+
+    @property
+    def forwarded(self) -> int:
+        """The bytes since ``cut_after``, in its direction."""
+        return self._forwarded
 
     def heal(self) -> None:
         self.limit = None
@@ -59,6 +66,9 @@ class CuttingProxy:
             while block := source.recv(_BLOCK):
                 if upstream is self._counts_upstream:
                     self._forwarded += len(block)
+                    if self.limit is not None and self._forwarded > self.limit and self.on_limit:
+                        self.limit = None
+                        self.on_limit()
                     if self.limit is not None and self._forwarded > self.limit:
                         self.cuts += 1
                         break

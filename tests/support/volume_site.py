@@ -10,6 +10,8 @@ import os
 import shutil
 import socket
 import struct
+import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -34,9 +36,11 @@ from drkit.steps.step import Step
 from drkit.target.machines import NewNode
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.signing import load_or_create_signer
 from drkit.vault.site import open_site
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
+from tests.support.waiting import until
 
 CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)
@@ -98,6 +102,8 @@ class VolumeSite:
         cluster.bind()
         (directory / "passphrase").write_text("only for this test\n")
         self.configure()
+        load_or_create_signer(self.site.config, may_create=True)
+        self.configure()
 
     def configure(self, vault: dict[str, Any] | None = None, **settings: Any) -> None:
         vaults = {"cluster": {"url": "vault", "passphrase": {"file": "passphrase"}, **(vault or {})}}
@@ -121,6 +127,14 @@ class VolumeSite:
     def lose_files(self) -> None:
         shutil.rmtree(self.root)
         self.root.mkdir()
+
+    def damage_data(self) -> None:
+        """Change a byte in the middle of the repository's largest segment."""
+        segments = (path for path in Path(self.repository.repository.url, "data").rglob("*") if path.is_file())
+        segment = max(segments, key=lambda path: path.stat().st_size)
+        content = bytearray(segment.read_bytes())
+        content[len(content) // 2] ^= 1
+        segment.write_bytes(content)
 
     def load(self, *, resumed: bool = False, survived: bool = False) -> Any:
         """Fill the volume as a rebuild does."""
@@ -146,6 +160,23 @@ def volume_site(directory: Path) -> Iterator[VolumeSite]:
             patch.setenv(variable, str(directory / variable))
         patch.setattr(node_agent, "NODE_CACHE", str(directory / "cache of the node"))
         yield VolumeSite(Cluster(api, directory), directory)
+
+
+@contextmanager
+def mounted(directory: Path, *arguments: str) -> Iterator[None]:
+    if os.geteuid() != 0:
+        pytest.skip("mounting requires root")
+    subprocess.run(["mount", *arguments, directory], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", directory], check=True)
+
+
+def settle(root: Path) -> None:
+    """Wait until the newest change is older than the resolution of any file system's times."""
+    newest = max(path.lstat().st_ctime for path in (root, *root.rglob("*")))
+    until(lambda: time.time() > newest + 2.1)
 
 
 def contents(root: Path) -> dict[str, object]:

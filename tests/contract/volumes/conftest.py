@@ -12,6 +12,7 @@ from drkit.vault.borg import find_borg
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
+from tests.support.tcp_proxy import CuttingProxy, cutting_proxy
 from tests.support.volume_site import VolumeSite, volume_site
 
 
@@ -44,13 +45,21 @@ def relayed(over_ssh: VolumeSite, borg_server: BorgServer) -> VolumeSite:
 
 
 @pytest.fixture
-def direct(over_ssh: VolumeSite, borg_server: BorgServer) -> VolumeSite:
+def proxy(borg_server: BorgServer) -> Iterator[CuttingProxy]:
+    """Yield the network in front of the vault of ``direct``."""
+    with cutting_proxy(borg_server.port) as running:
+        yield running
+
+
+@pytest.fixture
+def direct(over_ssh: VolumeSite, borg_server: BorgServer, proxy: CuttingProxy) -> VolumeSite:
     """Return such a site with a remote vault and a volume key."""
     key = over_ssh.directory / "volume_key"
     generate_ssh_key(key)
     serve = [find_borg(), "serve", "--append-only", "--restrict-to-path", f"{borg_server.storage}/vault-volumes"]
     with (borg_server.directory / "authorized_keys").open("a") as lines:
         lines.write(f'restrict,command="{shlex.join(serve)}" {key.with_suffix(".pub").read_text()}')
-    ssh = {"key": borg_server.key, "known_hosts": borg_server.known_hosts, "volume_key": key}
-    over_ssh.configure({"url": borg_server.url("vault"), "ssh": ssh})
+    known_hosts = proxy.write_known_hosts(borg_server.known_hosts, over_ssh.directory)
+    ssh = {"key": borg_server.key, "known_hosts": known_hosts, "volume_key": key}
+    over_ssh.configure({"url": borg_server.url("vault", proxy.port), "ssh": ssh})
     return over_ssh

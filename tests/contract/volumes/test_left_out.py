@@ -1,40 +1,97 @@
-"""What the archive of a volume may be missing is named."""
+"""What a backup leaves out is configured, or named."""
 
 import os
-import subprocess
 from pathlib import Path
 
-from drkit.sources.volumes.volume_archive import nested_mounts_command
+import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.volume_section import VolumeSelector
+from drkit.sources.kinds import kind_of
 from drkit.sources.volumes.volume_source import volume_sources
 from tests.support.kube.api_server import memory_api
-from tests.support.volume_site import Cluster
+from tests.support.tcp_proxy import CuttingProxy
+from tests.support.volume_site import SOURCE, Cluster, VolumeSite, contents, mounted, settle
+
+TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
-def test_folder_that_moves_during_the_backup_is_named(tmp_path: Path) -> None:
-    with memory_api() as api:
-        cluster = Cluster(api, tmp_path)
-        cluster.bind()
-        (cluster.path / "inbox/contracts").mkdir(parents=True)
-        with cluster.source(LocalNode("k3s-w1")).open() as stream:
-            while os.read(stream.fileno(), 65536):
-                pass
-            (cluster.path / "inbox/contracts").rename(cluster.path / "contracts")
-            stream.finish()
-    assert stream.details()["warnings"] == ["volumes/docfast/uploads: written to while it was read: contracts"]
+def test_excluded_files_are_neither_stored_nor_watched_nor_deleted(site: VolumeSite) -> None:
+    kept = {
+        "a/keep": "",
+        "a/previews.txt": "",
+        "tagged/CACHEDIR.TAG": TAG,
+        "forged/CACHEDIR.TAG": "",
+        "forged/keep": "",
+    }
+    left_out = ("a/previews/1", "a/b/c.tmp", "d.tmp", "tagged/thumbnail", "lost+found/1")
+    for name, text in (kept | dict.fromkeys(left_out, "")).items():
+        (site.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (site.root / name).write_text(text)
+    settle(site.root)
+    first = site.back_up(exclude=("*/previews", "**/*.tmp"))
+    for name in left_out:
+        (site.root / name).write_text("changed")
+    assert site.back_up(exclude=("*/previews", "**/*.tmp")).linked == first.linked
+    assert (first.details["files"], first.details["warnings"]) == (len(kept), [])
+    assert list(kind_of(first).describe(first))[1] == "left out by CACHEDIR.TAG: tagged"
+    site.merge()
+    assert site.steps.texts("warning") == []
+    site.lose_files()
+    site.load()
+    assert contents(site.root).keys() == kept.keys()
 
 
-def test_nested_mount_is_named(tmp_path: Path) -> None:
-    (tmp_path / "my photos").mkdir()
-    mounted = ["unshare", "--map-root-user", "--mount", "sh", "-ec", 'mount -t tmpfs none "my photos"; "$@"', "sh"]
-    assert subprocess.check_output([*mounted, *nested_mounts_command(str(tmp_path))], cwd=tmp_path) == b"./my photos\0"
+def test_files_that_move_change_and_vanish_during_the_backup_are_named(direct: VolumeSite, proxy: CuttingProxy) -> None:
+    root = direct.root
+    (root / "inbox/contracts/2026").mkdir(parents=True)
+    for name in ("changed", "vanishing", "large"):
+        (root / name).write_bytes(os.urandom(20_000_000 if name == "large" else 1))
+
+    def application() -> None:
+        (root / "inbox/contracts").rename(root / "contracts")
+        (root / "contracts/new").mkdir()
+        (root / "changed").write_text("again")
+        (root / "vanishing").unlink()
+
+    proxy.on_limit = application
+    proxy.cut_after(1_000_000)
+    entry = direct.back_up()
+    assert entry.ok
+    assert entry.details["warnings"] == [
+        f"{SOURCE}: written to while it was read: changed",
+        f"{SOURCE}: moved while it was read, and may be missing: contracts",
+    ]
 
 
-def test_claim_without_a_volume_is_a_source_only_if_it_is_named(tmp_path: Path) -> None:
+def test_nested_mount_and_lost_disk_are_named(site: VolumeSite) -> None:
+    with mounted(site.root, "-t", "tmpfs", "none"):
+        (site.root / "my photos").mkdir()
+        with mounted(site.root / "my photos", "-t", "tmpfs", "none"):
+            (warning,) = site.back_up().details["warnings"]
+    assert warning == f"{SOURCE}: on another file system, and not backed up: my photos"
+    (warning,) = site.back_up().details["warnings"]
+    assert warning.endswith(f"no longer mounted at {site.root}")
+
+
+def test_unreadable_file_makes_the_backup_partial(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("readable", "secret"):
+        (site.root / name).write_text("content")
+    (site.root / "secret").chmod(0)
+    attach = site.node.attach
+    without_privileges = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
+    monkeypatch.setattr(site.node, "attach", lambda argv: attach([*without_privileges, *argv]))
+    settle(site.root)
+    for _ in range(2):
+        entry = site.back_up()
+        assert (entry.status, list(entry.details["unreadable"])) == ("partial", ["secret"])
+        assert "Permission denied" in entry.error
+
+
+def test_claim_without_a_volume_is_passed_over(tmp_path: Path) -> None:
     with memory_api() as api:
         Cluster(api, tmp_path)
-        assert not volume_sources([VolumeSelector(namespace="docfast")], connect(api.access), LocalNode)
-        assert volume_sources([VolumeSelector(claim="docfast/uploads")], connect(api.access), LocalNode)
+        for entry in (VolumeSelector(namespace="docfast"), VolumeSelector(claim="docfast/uploads")):
+            assert not volume_sources([entry], connect(api.access), LocalNode)
+        assert volume_sources([VolumeSelector(claim="docfast/missing")], connect(api.access), LocalNode)

@@ -1,4 +1,4 @@
-"""Volumes that the kubelet mounts, and restoring single files. Mounts, tar and drkit's scripts are real.
+"""Volumes that the kubelet mounts, and restoring single files. Mounts, Borg and drkit's scripts are real.
 
 The directories are those of Kubernetes 1.34: ``getPodVolumeDir`` in pkg/kubelet/kubelet_getters.go, ``GetPath`` in
 pkg/volume/csi/csi_mounter.go and pkg/volume/nfs/nfs.go.
@@ -10,8 +10,7 @@ import json
 import os
 import shlex
 import shutil
-import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -25,17 +24,15 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.node import WatchedProcess
 from drkit.common.config.sections import Server, Target
-from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.sources.volumes import volume_archive
+from drkit.common.errors import BackupFailed, DrkitError
+from drkit.sources.volumes.volume_claims import ClaimAccess
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.support.k3s.directory_node import DirectoryNode
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import resource
 from tests.support.vault.engines import run_backup
-from tests.support.vault.memory_vault import MemoryVault, store_source
-from tests.support.volume_site import VOLUMES, Cluster, Restore
-from tests.support.waiting import until
+from tests.support.volume_site import NAME, VOLUMES, Cluster, VolumeSite, contents, volume
 
 PODS = resource("pods", "Pod")
 SOURCE = "volumes/docfast/uploads"
@@ -50,6 +47,7 @@ class KubeletNode(DirectoryNode):
     def __init__(self, root: Path, cluster: Cluster) -> None:
         super().__init__(root, {})
         self.cluster, self.kubelet_root, self.unmounted = cluster, "/var/lib/kubelet", set[str]()
+        self.on_attach: Callable[[], object] = lambda: None
         cluster.claim["metadata"]["uid"] = "claim-uid"
         cluster.bind()
         cluster.api.resources.append(PODS)
@@ -71,6 +69,10 @@ class KubeletNode(DirectoryNode):
             {"metadata": {"namespace": "docfast", "name": name, "uid": name}, "spec": {"volumes": volumes}}
         )
 
+    def attach(self, argv: Sequence[str]) -> Any:
+        self.on_attach()
+        return super().attach(argv)
+
     def _schedule(self, _: object) -> None:
         for pod in self.pods:
             pod["spec"]["nodeName"] = self.name
@@ -84,36 +86,26 @@ class KubeletNode(DirectoryNode):
                 script += shlex.join(["mount", "--no-mtab", "--bind", str(self.cluster.path), target]) + "\n"
         return super()._start(["sh", "-c", script + 'exec "$@"', "sh", *argv], size, deadline)
 
-    def back_up_volume(self) -> tuple[MemoryVault, Any]:
-        vault = MemoryVault("cluster")
-        return vault, store_source(vault, self.cluster.source(self))
-
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[KubeletNode]:
-    with memory_api() as api:
-        node = KubeletNode(tmp_path / "k3s-w1", Cluster(api, tmp_path))
-        root = node.cluster.path
-        (root / "invoices/2026").mkdir(parents=True)
-        for name in ("invoices/2025.pdf", "invoices/2026/1.pdf", "invoices/2026-draft", UNUSUAL_PATH):
-            (root / name).write_text(name)
-        os.link(root / "invoices/2025.pdf", root / "invoices/2026/linked")
-        (root / "invoices/2026/symlink").symlink_to("/etc/passwd")
-        (root / "invoices/2026/1.pdf").chmod(0o4755)
-        with (root / "invoices/2026/holes").open("wb") as file:
-            file.seek(1 << 20)
-            file.write(b"end")
-        yield node
-
-
-def contents(root: Path) -> dict[str, object]:
-    paths = (path for path in root.rglob("*") if path.is_symlink() or not path.is_dir())
-    return {str(path.relative_to(root)): path.readlink() if path.is_symlink() else path.read_bytes() for path in paths}
+def node(site: VolumeSite, tmp_path: Path) -> KubeletNode:
+    site.node = node = KubeletNode(tmp_path / "k3s-w1", site.cluster)
+    root = site.root
+    (root / "invoices/2026").mkdir(parents=True)
+    for name in ("invoices/2025.pdf", "invoices/2026/1.pdf", "invoices/2026-draft", UNUSUAL_PATH):
+        (root / name).write_text(name)
+    os.link(root / "invoices/2025.pdf", root / "invoices/2026/linked")
+    (root / "invoices/2026/symlink").symlink_to("/etc/passwd")
+    (root / "invoices/2026/1.pdf").chmod(0o4755)
+    with (root / "invoices/2026/holes").open("wb") as file:
+        file.seek(1 << 20)
+        file.write(b"end")
+    return node
 
 
 @pytest.mark.parametrize(("kind", "root"), [(CSI, "/var/lib/kubelet"), (NFS, "/srv/other kubelet")])
 def test_mounted_volume_is_restored_into_a_new_file_system(
-    node: KubeletNode, kind: tuple[Object, str], root: str
+    site: VolumeSite, node: KubeletNode, kind: tuple[Object, str], root: str
 ) -> None:
     node.use(*kind)
     node.kubelet_root = root
@@ -121,84 +113,43 @@ def test_mounted_volume_is_restored_into_a_new_file_system(
     node.unmounted.add("starting")
     node.start_pod("web")
     before = contents(node.cluster.path)
-    vault, entry = node.back_up_volume()
-    assert entry.details["path"] == f"{root}/pods/web/volumes/{kind[1]}"
+    assert site.back_up().details["path"] == f"{root}/pods/web/volumes/{kind[1]}"
     node.pods.clear()
     shutil.rmtree(node.cluster.path)
     (node.cluster.path / "lost+found").mkdir(parents=True)
-    restore = Restore(node.cluster, node, vault, entry)
-    restore.load()
-    assert restore.verify().files == 5
+    assert site.load().compared
     assert contents(node.cluster.path) == before
     assert not node.pods
 
 
-def test_unmounted_volume_needs_only_the_shipped_role(node: KubeletNode) -> None:
+def test_unmounted_volume_needs_only_the_shipped_role(site: VolumeSite, node: KubeletNode) -> None:
     node.cluster.api.granted = load_permissions(READ_RBAC_FILE)
-    with pytest.raises(SourceFailed, match="no pod mounts docfast/uploads") as excinfo:
-        node.back_up_volume()
-    assert VOLUMES_RBAC_FILE in excinfo.value.hint
+    with pytest.raises(BackupFailed, match="no pod mounts docfast/uploads"):
+        site.back_up()
     node.cluster.api.granted += load_permissions(VOLUMES_RBAC_FILE)
-    with node.cluster.source(node).open():
+    with ClaimAccess(connect(node.cluster.api.access), NAME, lambda _: node).open():
         (leftover,) = node.pods
     node.pods.append(leftover)  # as after a killed backup
-    assert node.back_up_volume()[1].details["files"] == 5
+    assert site.back_up().details["files"] == 5
     assert not node.pods
 
 
-def test_volume_that_is_unmounted_during_the_backup_fails_it(node: KubeletNode) -> None:
+def test_volume_that_is_unmounted_during_the_backup_fails_it(site: VolumeSite, node: KubeletNode) -> None:
     node.start_pod("web")
-    with node.cluster.source(node).open() as stream:
-        node.unmounted.add("web")
-        with pytest.raises(SourceFailed, match="was unmounted"):
-            stream.finish()
+    node.on_attach = lambda: node.unmounted.add("web")
+    with pytest.raises(BackupFailed, match="was unmounted"):
+        site.back_up()
 
 
-def test_surviving_volume_is_filled_only_if_it_is_empty(node: KubeletNode) -> None:
-    restore = Restore(node.cluster, node, *node.back_up_volume(), survived=True)
-    (node.cluster.path / "invoices/newer").touch()
-    assert restore.load().skipped
-    assert (node.cluster.path / "invoices/newer").exists()
-    shutil.rmtree(node.cluster.path / "invoices")
-    restore.load()
-    assert restore.verify().files == 5
-
-
-def test_load_starts_over_after_a_damaged_archive(node: KubeletNode) -> None:
-    vault, entry = node.back_up_volume()
-    shutil.rmtree(node.cluster.path / "invoices")
-    with pytest.raises(VerificationFailed, match="checksum"):
-        Restore(node.cluster, node, vault, entry.replace(sha256="0")).load()
-    (node.cluster.path / "of the damaged copy").touch()
-    restore = Restore(node.cluster, node, vault, entry)
-    restore.load(resumed=True)
-    assert restore.verify().files == 5
-
-
-def test_pod_cannot_redirect_restored_files_to_the_node(node: KubeletNode, tmp_path: Path) -> None:
-    root, outside = node.cluster.path, tmp_path / "outside"
-    outside.mkdir()
-    (root / ".drkit-restore/files/swapped").mkdir(parents=True)
-    (root / ".drkit-restore/files/swapped/file").touch()
-    (root / "swapped").symlink_to(outside)
-    with pytest.raises(SourceFailed, match="symbolic links"):
-        node.pipe(volume_archive.publish_command(str(root), (), size=14), [b"+swapped/file\0"], size=14)
-    assert not list(outside.iterdir())
-
-
-def test_pod_cannot_redirect_the_load_of_a_volume(node: KubeletNode, tmp_path: Path) -> None:
-    root, outside = node.cluster.path, tmp_path / "outside"
-    outside.mkdir()
-    archive = tarfile.TarInfo("./swapped/file").tobuf().ljust(tarfile.RECORDSIZE, b"\0")
-
-    def blocks() -> Iterator[bytes]:
-        until(lambda: not list(root.iterdir()))
-        (root / "swapped").symlink_to(outside)
-        yield archive
-
-    with pytest.raises(SourceFailed, match="symbolic links"):
-        node.pipe(volume_archive.replace_command(str(root)), blocks(), size=len(archive))
-    assert not list(outside.iterdir())
+def test_disk_that_is_not_mounted_is_neither_backed_up_nor_filled(site: VolumeSite, node: KubeletNode) -> None:
+    node.use(volume("pv-1", site.root)["spec"], "")
+    site.back_up()
+    site.lose_files()
+    node.path("/etc/fstab").write_text(f"# comment\n/dev/sdb {site.directory}/ ext4 discard,nofail 0 0\n")
+    for action in (site.back_up, site.load):
+        with pytest.raises(DrkitError, match=r"is in /etc/fstab, but is not mounted"):
+            action()
+    assert not contents(site.root)
 
 
 @dataclass
@@ -218,8 +169,6 @@ class Live:
 
 @pytest.fixture
 def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Live:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     node.start_pod("web")
     vaults = Vaults(tmp_path)
     target = Target(servers=[Server(name=node.name, address="127.0.0.1")])

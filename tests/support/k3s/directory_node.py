@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -53,6 +55,10 @@ class DirectoryNode(LocalNode):
         """Return the files that a restore reads from the node's archive, and the source's details."""
         content, details = read_source(ServerFilesSource(self))
         return read_node_files(io.BytesIO(content)), details
+
+    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
+        """Use the system's Borg, because the test's interpreter may be in ``/root``."""
+        return super().attach(["/usr/bin/python3" if word == sys.executable else word for word in argv])
 
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
         return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), *argv], size, deadline)

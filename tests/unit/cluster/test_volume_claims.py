@@ -37,10 +37,11 @@ def test_claims_are_selected_by_name_and_labels() -> None:
         VolumeSelector(claim="a/two", vaults=["offsite", "cluster"]),
         VolumeSelector(claim="c/gone"),
     ]
-    assert volume_claims.select_claims(entries, existing) == {
-        ("a", "one"): ("cluster",),
-        ("a", "two"): ("cluster", "offsite"),
-        ("c", "gone"): ("cluster",),
+    selected = volume_claims.select_claims(entries, existing)
+    assert {claim: {name for entry in found for name in entry.vaults} for claim, found in selected.items()} == {
+        ("a", "one"): {"cluster"},
+        ("a", "two"): {"cluster", "offsite"},
+        ("c", "gone"): {"cluster"},
     }
     assert list(volume_claims.select_claims([VolumeSelector(namespace="a")], existing)) == [("a", "one"), ("a", "two")]
 

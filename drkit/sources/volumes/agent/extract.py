@@ -141,10 +141,10 @@ class Extraction:
         self._unread = [chunk.id for chunk in item.get("chunks", ())]
         try:
             self._archive.borg.extract_item(item, **options)
-        except BackupOSError as error:
+        except (BackupOSError, OSError) as error:
             if error.errno in _AFFECTS_ALL_FILES:
-                raise TaskFailed("SourceFailed", f"cannot write {item.path}: {error.strerror}") from error
-            self.refused[item.path] = error.strerror
+                raise TaskFailed("SourceFailed", f"{error.strerror}: cannot write {item.path[:200]}") from error
+            self.refused[item.path] = str(error.strerror)
             for _ in self._download(list(self._unread)):  # Borg would keep the requested chunks in memory
                 pass
             return False

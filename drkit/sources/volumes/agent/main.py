@@ -32,6 +32,7 @@ _BORG_STATUSES = {
     "LockTimeout": 73,
     "ConnectionClosed": 80,
     "ConnectionClosedWithHint": 81,
+    "BrokenPipeError": 80,
     "PathNotAllowed": 83,
     "IntegrityError": 90,
     "DecompressionError": 92,

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import signal
 import stat
-import tempfile
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from drkit.sources.volumes.agent.extract import Extraction, flush, has_files, parents, remove
 from drkit.sources.volumes.agent.protocol import TaskFailed, format_names
-from drkit.sources.volumes.agent.repository import VolumeArchive
+from drkit.sources.volumes.agent.repository import VolumeArchive, borg_error_name
 from drkit.sources.volumes.agent.scan import STAGING, find
 
 _FILES = Path(STAGING, "files")
@@ -33,7 +33,9 @@ def open_staging() -> Iterator[Staging]:
             raise TaskFailed("SourceInterrupted", "another restore is changing this volume", "wait for it") from error
         try:
             yield Staging()
-        except TaskFailed:
+        except Exception as error:
+            if borg_error_name(error).startswith("Connection"):
+                raise
             remove(str(_FILES))
             with suppress(OSError):  # it may have the files that a crashed restore has replaced
                 _FILES.parent.rmdir()
@@ -75,7 +77,7 @@ class Staging:
             _copy_root_metadata()
         written = set(writes)
         roots = sorted((name for name in writes if name.rpartition("/")[0] not in written), key=last.__contains__)
-        changes = _Changes(Path(tempfile.mkdtemp(prefix="saved.", dir=STAGING)).relative_to(Path.cwd()))
+        changes = _Changes(Path(STAGING, f"saved.{secrets.token_hex(4)}"))
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # renames are quick, and finishing them is safer than reverting
         try:
             for name in stale:

@@ -1,0 +1,129 @@
+"""The cost of a backup follows the change. A long transfer continues after a cut, and blocks nothing."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from drkit.backup import create_point as backup
+from drkit.common.clock import SystemClock
+from drkit.common.errors import BackupFailed, VaultConnectionLost
+from drkit.common.progress import PlainReporter
+from drkit.restore.extract_files import extract
+from drkit.steps.request import RestoreRequest
+from drkit_lab.storage_box_server import BorgServer
+from tests.contract.backup.test_multiple_vaults import Source
+from tests.support.tcp_proxy import CuttingProxy
+from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+MB = 10**6
+NO_LIMIT = 10**12
+
+
+def fill(root: Path, files: int, size: int) -> None:
+    for number in range(files):
+        (root / f"photo{number:03}").write_bytes(os.urandom(size))
+
+
+def test_only_changes_are_sent_and_only_one_file_is_read(direct: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(direct.root, 100, 200_000)
+    settle(direct.root)
+    first = direct.back_up()
+    assert direct.back_up().linked == first.linked
+
+    photo = direct.root / "photo007"
+    times = photo.stat().st_atime_ns, photo.stat().st_mtime_ns
+    photo.write_bytes(os.urandom(200_000))
+    os.utime(photo, ns=times)  # only its ctime shows the change
+    proxy.cut_after(NO_LIMIT)
+    assert 200_000 < direct.back_up().added < proxy.forwarded < 300_000
+
+    proxy.cut_after(NO_LIMIT, downstream=True)
+    request = RestoreRequest(only=(SOURCE,), paths=(photo.name,))
+    (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
+    assert contents(Path(output)) == {photo.name: photo.read_bytes()}
+    assert proxy.forwarded < 400_000
+
+
+def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
+    settle(site.root)
+    first = site.back_up().linked
+    assert first
+    site.repository.delete([first.archive])
+    assert site.back_up().linked != first
+    Path(site.repository.repository.url).rename(site.directory / "deleted")
+    (warning,) = site.back_up().details["warnings"]
+    assert "its repository was deleted" in warning
+
+
+def test_backup_and_restore_continue_after_a_cut(direct: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(direct.root, 1, 100 * MB)
+    before = contents(direct.root)
+    proxy.on_limit = direct.node.close  # type: ignore[attr-defined]
+    proxy.cut_after(80 * MB)
+    assert direct.back_up().added < 20 * MB
+    assert proxy.forwarded < 110 * MB
+
+    for restore in (direct.load, direct.merge):
+        direct.lose_files()
+        proxy.on_limit = None
+        proxy.cut_after(90 * MB, downstream=True)
+        with pytest.raises(VaultConnectionLost):
+            restore()
+        proxy.cut_after(NO_LIMIT, downstream=True)
+        restore()
+        assert proxy.forwarded < 30 * MB
+        assert contents(direct.root) == before
+
+
+def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
+    direct: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (direct.root / "old").write_text("of yesterday")
+    direct.back_up()
+    fill(direct.root, 1, 20 * MB)
+    is_held, may_continue = threading.Event(), threading.Event()
+    proxy.on_limit = lambda: (is_held.set(), may_continue.wait(120))  # type: ignore[func-returns-value]
+    proxy.cut_after(5 * MB)
+    monkeypatch.setattr(backup, "FIRST_INTERIM_SECONDS", 0)
+    sources = [direct.cluster.source(direct.node), Source("globals/shop", vaults=("cluster",), kind="globals")]
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(backup.create_point, direct.site, sources, SystemClock(), PlainReporter())
+        try:
+            assert is_held.wait(60)
+            until(lambda: len(direct.site.read_catalog().points) == 2, 60)
+            interim, old = direct.site.read_catalog().points
+            assert [source.name for source in interim.complete_sources] == ["globals/shop"]
+            request = RestoreRequest(only=(SOURCE,), point=old.id)
+            (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
+            assert contents(Path(output)) == {"old": b"of yesterday"}
+            assert not running.done()
+        finally:
+            may_continue.set()
+    assert running.result().complete
+
+
+def test_stall_ends_a_transfer(direct: VolumeSite, proxy: CuttingProxy) -> None:
+    direct.back_up()
+    fill(direct.root, 1, 20 * MB)
+    direct.configure(direct.site.config.vaults["cluster"].model_dump(exclude_none=True), stall_timeout=5)
+    ended = threading.Event()
+    proxy.on_limit = lambda: ended.wait(120)
+    proxy.cut_after(5 * MB)
+    try:
+        with pytest.raises(BackupFailed, match="no progress for 5 s"):
+            direct.back_up()
+    finally:
+        ended.set()
+
+
+def test_node_that_cannot_log_in_to_the_vault_is_relayed(direct: VolumeSite, borg_server: BorgServer) -> None:
+    keys = borg_server.directory / "authorized_keys"
+    keys.write_text(keys.read_text().splitlines()[0] + "\n")
+    (warning,) = direct.back_up().details["warnings"]
+    assert "so the data passes through drkit" in warning

@@ -1,0 +1,118 @@
+"""Pruning, verifying and rekeying the repositories of volumes."""
+
+import os
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from drkit.backup.escrow.key_rotation import replace_passphrase
+from drkit.backup.linked_repositories import due_share, expired_archives
+from drkit.backup.prune import prune
+from drkit.backup.verify_run import VerifyRequest, verify
+from drkit.common.clock import SystemClock
+from drkit.common.errors import VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.sources.kinds import kind_of
+from drkit.steps.source_kind import RepositoryShare
+from drkit.vault.borg import BorgVault
+from drkit.vault.points.archive_names import new_point_id
+from tests.support.clocks import ManualClock
+from tests.support.volume_site import VolumeSite, contents, settle
+
+NOW, DAY = datetime(2026, 3, 1, tzinfo=UTC), timedelta(days=1)
+
+
+def problems(site: VolumeSite, point: str = "", *, deep: bool = False) -> str:
+    report = verify(site.site, VerifyRequest(point=point, deep=deep), PlainReporter())
+    return "\n".join(finding.message for finding in report.failures)
+
+
+def archives(site: VolumeSite) -> list[str]:
+    return [archive.name for archive in site.repository.archives()]
+
+
+@pytest.mark.slow
+def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite) -> None:
+    site.configure({"keep": {"daily": 1, "weekly": 0}})
+    clock = ManualClock(datetime.now(UTC) - 5 * DAY)
+    for content in ("first", "second", None):
+        if content:
+            (site.root / "file").write_text(content)
+            settle(site.root)
+        clock.moment += DAY
+        linked = site.back_up(clock).linked
+    assert linked
+    _, second = archives(site)
+    assert linked.archive == second
+    prune(site.site, SystemClock(), PlainReporter())
+    assert (len(site.site.read_catalog().points), archives(site)) == (1, [second])
+    assert not problems(site, deep=True)
+
+
+@pytest.mark.slow
+def test_deleted_archive_is_reported_and_stops_compaction(site: VolumeSite) -> None:
+    (site.root / "file").write_text("first")
+    first = site.back_up().linked
+    (site.root / "file").write_text("second")
+    newest = site.back_up().linked
+    assert first
+    assert newest
+    site.repository.delete([newest.archive])
+    assert f"the archive {newest.archive} is missing" in problems(site)
+    with pytest.raises(VerificationFailed, match="no space was freed"):
+        prune(site.site, SystemClock(), PlainReporter())
+    assert archives(site) == [first.archive]
+
+
+@pytest.mark.slow
+def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
+    for number in range(200):
+        (site.root / str(number)).write_bytes(os.urandom(10_000))
+    entry, vault = site.back_up(), site.site.vaults["cluster"]
+    with PlainReporter().task("") as task:
+        shares = [RepositoryShare(start, size) for start, size in ((0, 1), (0.75, 0.5), (0.25, 0.5))]
+        whole, *halves = (kind_of(entry).read_share(vault, [entry], share, task).bytes for share in shares)
+    assert sum(halves) == whole > 2_000_000 > 1.4 * max(halves)
+    site.damage_data()
+    for options in ({}, {"point": "latest"}, {"point": "latest", "deep": True}):
+        assert "is damaged" in problems(site, **options)  # type: ignore[arg-type]
+
+
+def test_shares_of_irregular_runs_leave_no_gap() -> None:
+    cycle, last, covered = 28 * DAY.total_seconds(), None, 0.0
+    end = due_share(None, NOW, cycle, 10**12).start
+    for days in (0, 1, 1.5, 9, 27):
+        share = due_share(last, NOW + days * DAY, cycle, 10**12)
+        assert share.start == pytest.approx(end)
+        last, end, covered = NOW + days * DAY, (share.start + share.share) % 1, covered + share.share
+    assert covered == pytest.approx(1)
+
+
+def test_archives_of_a_running_backup_do_not_expire() -> None:
+    old, needed, dropped, running = (new_point_id(NOW - days * DAY) for days in (9, 3, 2, 1))
+    present = ["by hand", f"{old}.checkpoint", old, needed, dropped, f"{running}.checkpoint"]
+    assert expired_archives(present, [needed], [dropped], NOW) == [f"{old}.checkpoint", old, dropped]
+    assert expired_archives(present, [], [], NOW) == [f"{old}.checkpoint", old]
+
+
+@pytest.mark.slow
+def test_rotation_changes_the_derived_passphrase_and_can_be_repeated(site: VolumeSite) -> None:
+    (site.root / "file").write_text("content")
+    site.back_up()
+    old = site.repository.passphrase
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BorgVault, "change_passphrase", _then_fail)
+        with pytest.raises(InterruptedError):
+            replace_passphrase(site.site.config, "cluster", PlainReporter())
+    replace_passphrase(site.site.config, "cluster", PlainReporter())
+    site.configure()
+    assert site.repository.passphrase != old
+    site.lose_files()
+    site.load()
+    assert contents(site.root) == {"file": b"content"}
+
+
+def _then_fail(vault: BorgVault, new: str, change: Any = BorgVault.change_passphrase) -> None:
+    change(vault, new)
+    raise InterruptedError
