@@ -1,6 +1,6 @@
 # What each pod gets. The templates make its volumes, role bindings and NetworkPolicy from this table.
 #   secrets  the Secrets that it mounts, besides `setup`
-#   roles    from templates/roles.yaml; a pod without any has no token
+#   roles    from templates/roles.yaml and volume-jobs.yaml; a pod without any has no token
 #   egress   what it may connect to, besides DNS and the vaults' port; see templates/networkpolicies.yaml
 service:
   secrets: [databases, cluster, signing, nodes, provider, service]
@@ -12,7 +12,7 @@ backup-databases:
   egress: [api, configured]
 backup-cluster:
   secrets: [databases, cluster, signing, nodes]
-  roles: [reader, databases, sources]
+  roles: [reader, databases, sources, volume-jobs]
   egress: [api, nodes, web, configured]
 verify:
   secrets: [databases, cluster, signing]
@@ -21,14 +21,15 @@ verify-deep:
 prune:
   secrets: [databases, cluster, prune]
   egress: [web]
+# A drill may take a backup during its fault, so it has the roles of one.
 drills:
   secrets: [databases, cluster, signing, nodes, provider]
-  roles: [reader, databases, faults, patches, lease, job-starter]
+  roles: [reader, databases, sources, volume-jobs, faults, patches, lease, job-starter]
   egress: [api, nodes, web, configured]
 # The only pod that may run on a worker. It starts only for a drill that breaks the node of the others.
 drills-away:
   secrets: [databases, cluster, signing, nodes, provider]
-  roles: [reader, databases, faults, patches, lease, reporter]
+  roles: [reader, databases, sources, volume-jobs, faults, patches, lease, reporter]
   egress: [api, nodes, web, configured]
 rehearsal:
   secrets: [databases, cluster, signing, nodes, provider]
@@ -37,7 +38,7 @@ rehearsal:
 # `helm test`. It tests the roles of the other pods by having them.
 check:
   secrets: [databases, cluster, signing, nodes, provider, prune, service]
-  roles: [reader, databases, sources]
+  roles: [reader, databases, sources, volume-jobs]
   egress: [api, nodes, web, configured]
 uninstall:
   secrets: [databases, cluster, signing, nodes, provider]

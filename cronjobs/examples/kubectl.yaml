@@ -451,7 +451,8 @@ data:
           "schedule": "0 3 * * *",
           "ssh": {
             "key": "cluster.ssh-key",
-            "known_hosts": "known_hosts"
+            "known_hosts": "known_hosts",
+            "volume_key": "cluster.volume-key"
           },
           "url": "ssh://u1-sub1@u1-sub1.example.invalid:23/./k3s/cluster"
         },
@@ -810,7 +811,7 @@ spec:
         app.kubernetes.io/component: service
         drkit.dev/state: shared
       annotations:
-        checksum/config: b297683ec37dc842672ba0c423f89dc21b91c41202459c6c58194d5236846c51
+        checksum/config: 92a2303fc19466372b7c13c4b898b9946e35bb6e41a4d8189b33dbce8d728469
         prometheus.io/scrape: "true"
         prometheus.io/port: "9090"
     spec:

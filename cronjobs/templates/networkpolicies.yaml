@@ -1,9 +1,6 @@
 {{- /* A policy cannot match host names, so it limits the ports. */}}
 {{- $settings := .Values.kubernetes }}
-{{- $vaults := list }}
-{{- range .Values.vaults }}
-  {{- $vaults = append $vaults (include "drkit.port" .url | default 22) }}
-{{- end }}
+{{- $vaults := include "drkit.vaultPorts" . | fromJsonArray }}
 {{- $web := list 80 443 }}
 {{- range .Values.health }}
   {{- $web = append $web (include "drkit.port" .url) }}
@@ -38,6 +35,15 @@ spec:
         {{- range compact $allowed | toStrings | uniq }}
         - port: {{ . }}
         {{- end }}
+{{- end }}
+
+{{- /* The ports of all vaults, as a JSON list. */}}
+{{- define "drkit.vaultPorts" }}
+{{- $ports := list }}
+{{- range .Values.vaults }}
+  {{- $ports = append $ports (include "drkit.port" .url | default "22") }}
+{{- end }}
+{{- uniq $ports | toJson }}
 {{- end }}
 
 {{- /* The port in a URL, or nothing. */}}

@@ -72,7 +72,7 @@ metadata:
 {{ include "drkit.role" (list $ "databases" $namespace (toYaml $rules)) }}
 {{- end }}
 
-{{- /* Dump commands run in their pods. A volume that no pod mounts gets a temporary one. */}}
+{{- /* Dump commands and hooks run in their pods. A volume that no pod mounts gets a temporary one. */}}
 {{- $sources := dict }}
 {{- $mount := dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "create" "delete") }}
 {{- /* `drkit check` requires all of rbac-databases.yaml where a dump command runs. */}}
@@ -82,7 +82,11 @@ metadata:
 {{- end }}
 {{- range .Values.volumes }}
   {{- $namespace := .namespace | default .claim | splitList "/" | first }}
-  {{- $_ := set $sources $namespace (append (get $sources $namespace | default list) $mount | uniq) }}
+  {{- $rules := append (get $sources $namespace | default list) $mount }}
+  {{- if kindIs "map" .hooks }}
+    {{- $rules = append $rules $exec }}
+  {{- end }}
+  {{- $_ := set $sources $namespace (uniq $rules) }}
 {{- end }}
 {{- range $namespace, $rules := $sources }}
 {{ include "drkit.role" (list $ "sources" $namespace (toYaml $rules)) }}

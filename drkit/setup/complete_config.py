@@ -31,17 +31,17 @@ from drkit.providers.hetzner import project
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.monitor.notifier import AppriseServices, register_url_secrets
 from drkit.setup.checks.hetzner_checks import probe_token
-from drkit.setup.config_file import BACKUP_SCHEDULES, make_vault_keys
+from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
-    SSH_KEY_FILE,
     TOKEN_FILE,
     TOKEN_VARIABLE,
     DiscoveredProject,
     ingress_urls,
     match_project,
 )
+from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.sources.kinds import KINDS, discover_sources
 from drkit.steps.source_discovery import start_discovery
 from drkit.vault.points.archive_names import slug
@@ -77,8 +77,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
         if vault.is_remote and not vault.url.startswith(PLACEHOLDER_VAULT_URL):
             raise UsageError(f"--vault: {file} already uses {vault.url}", "for another setup, add --to FILE")
         changes |= {("vaults", name, "url"): urls[name], ("vaults", name, "offsite"): None}
-        login = {"key": SSH_KEY_FILE.format(vault=name), "known_hosts": "known_hosts"}
-        changes["vaults", name, "ssh"] = login if location.startswith("ssh://") else None
+        changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None
     if moved:
         make_vault_keys(file.parent, location, list(urls))
     update_config(file, changes)

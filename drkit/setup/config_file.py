@@ -9,29 +9,23 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from secrets import token_hex
-from urllib.parse import urlsplit
 
 from drkit.cluster.views.node_view import NodeView
-from drkit.common import process, state
-from drkit.common.config.model import default_wal_url
-from drkit.common.config.sections import DATABASES
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
 from drkit.setup.discover import (
-    AUTHORIZED_KEYS_FILE,
     PASSPHRASE_FILE,
     PLACEHOLDER_VAULT_URL,
-    SSH_KEY_FILE,
     TOKEN_FILE,
     DiscoveredCluster,
     DiscoveredProject,
     ProbedUrl,
     SshLogin,
 )
+from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.vault.points.archive_names import slug
 
 SCHEMA_FILE = "drkit.schema.json"
@@ -55,9 +49,9 @@ _AUTHORIZED_KEYS_NOTE = (
     " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
     " delete all backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
 )
+_LOGIN_COMMENTS = {"key": "for this machine", "volume_key": "for nodes that send volumes", "known_hosts": "host keys"}
 
 _RANDOM_BYTES = 32
-_STORAGE_BOX_PORT = 23
 
 
 def render_config(discovery: DiscoveredCluster) -> str:
@@ -176,8 +170,8 @@ def _vault_settings(base: str, name: str) -> dict[str, str]:
         f'schedule: "{BACKUP_SCHEDULES[name]}"': "backup times for `drkit schedule run`, in UTC",
     }
     if base.startswith("ssh://"):
-        login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
-        settings[f"ssh: {{{login}}}"] = "an append-only key for this vault"
+        settings["ssh:"] = "append-only keys for this vault"
+        settings |= {f"  {key}: {file}": _LOGIN_COMMENTS[key] for key, file in vault_login(name).items()}
     return settings
 
 
@@ -390,40 +384,6 @@ def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[P
     """
     passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in vaults]
     return {path: make_passphrase(path) for path in passphrases} | make_vault_keys(directory, url, vaults)
-
-
-def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
-    """Create only the SSH keys; see ``make_credentials``."""
-    files: dict[Path, bool] = {}
-    if not url.startswith("ssh://"):
-        return files
-    lines = []
-    for vault in vaults:
-        key = directory / SSH_KEY_FILE.format(vault=vault)
-        files[key] = not key.exists()
-        if files[key]:
-            _ssh_keygen(key, "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-{vault}")
-        lines.append(authorized_key(f"{url.rstrip('/')}/{vault}", _ssh_keygen(key, "-y", "-P", "")))
-    state.write_durably(directory / AUTHORIZED_KEYS_FILE, "".join(lines))
-    return files | {directory / AUTHORIZED_KEYS_FILE: True}
-
-
-def authorized_key(url: str, public_key: str) -> str:
-    """Return the line for authorized_keys that lets a key only append, to ``url`` and to the repository of its WAL."""
-    parts = urlsplit(url)
-    program = "borg-1.4" if parts.port == _STORAGE_BOX_PORT else "borg"
-    path = parts.path.removeprefix("/./").removeprefix("/~/")
-    paths = (path, default_wal_url(path)) if Path(path).name == DATABASES else (path,)
-    allowed = (word for repository in paths for word in ("--restrict-to-repository", repository))
-    command = shlex.join([program, "serve", "--append-only", *allowed]).replace('"', '\\"')
-    return f'restrict,command="{command}" {public_key.strip()}\n'
-
-
-def _ssh_keygen(key: Path, *options: str) -> str:
-    result = process.run(["ssh-keygen", *options, "-f", str(key)], deadline=30, env=process.clean_environment())
-    if result.status != 0:
-        raise ConfigurationError(f"ssh-keygen failed for {key}: {process.tail(result.stderr)}", "move the file away")
-    return result.stdout.decode()
 
 
 def make_passphrase(path: Path) -> bool:

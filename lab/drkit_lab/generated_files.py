@@ -20,8 +20,9 @@ from drkit_lab.workload.artifacts import SITES
 
 PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN = "passphrase", "token", "database-password", "hcloud-token"
 _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)
-NODE_KEY, APPEND_KEY, FULL_KEY = "node-key", "box-append-only", "box-full-access"
-_KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY)
+NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY = "node-key", "box-append-only", "box-full-access", "box-volumes"
+_KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY)
+_CLUSTER_REPOSITORY = "k3s-cluster"
 NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
@@ -104,7 +105,8 @@ def render_drkit_yaml(topology: LabTopology) -> str:
     box = topology.first(ContainerRole.BOX).address
 
     def vault(repository: str, schedule: str) -> str:
-        ssh = f"ssh: {{key: {APPEND_KEY}, prune_key: {FULL_KEY}, known_hosts: known_hosts}}"
+        volume_key = f"volume_key: {VOLUME_KEY}, " if repository == _CLUSTER_REPOSITORY else ""
+        ssh = f"ssh: {{key: {APPEND_KEY}, prune_key: {FULL_KEY}, {volume_key}known_hosts: known_hosts}}"
         url = json.dumps(BACKUP_ACCOUNT.url(box, BOX_PORT, repository))
         return f'{{url: {url}, passphrase: {{file: {PASSPHRASE}}}, {ssh}, remote_path: {BORG}, schedule: "{schedule}"}}'
 
@@ -120,7 +122,7 @@ def render_drkit_yaml(topology: LabTopology) -> str:
             for server in topology.by_role(ContainerRole.SERVER)
         ),
         "vaults:",
-        f"  cluster: {vault('k3s-cluster', '0 3 * * *')}",
+        f"  cluster: {vault(_CLUSTER_REPOSITORY, '0 3 * * *')}",
         f"  databases: {vault('k3s-db', '0 */6 * * *')}",
         "signing_key: {file: signing.key}",
         "# The scratch server image for `drkit verify --deep`. `drkit lab up --workload` builds it.",
@@ -139,6 +141,7 @@ def render_drkit_yaml(topology: LabTopology) -> str:
 def write_separate_config(lab_config: Path, name: str) -> Path:
     """Write a copy of a lab's ``drkit.yaml`` beside it, with repositories and a signing key of its own."""
     text = lab_config.read_text(encoding="utf-8").replace("/./k3s-", f"/./{name}-").replace(APPEND_KEY, FULL_KEY)
+    text = text.replace(VOLUME_KEY, APPEND_KEY)  # the volume key reaches only the volumes of the lab's own vault
     config = lab_config.with_name(f"{name}.yaml")
     config.write_text(text.replace("signing.key", f"{name}.key"), encoding="utf-8")
     return config
@@ -185,6 +188,7 @@ class LabCredentials:
     node_key: str
     append_only_key: str
     full_key: str
+    volume_key: str
     token: str
     database_password: str
 
@@ -205,7 +209,8 @@ def initial_files(
             return tuple(
                 ContainerFile(
                     f"/etc/lab/accounts/{account.user}",
-                    account.authorized_keys(credentials.append_only_key, credentials.full_key),
+                    account.authorized_keys(credentials.append_only_key, credentials.full_key)
+                    + account.volume_key_line(credentials.volume_key, _CLUSTER_REPOSITORY),
                 )
                 for account in ACCOUNTS
             )

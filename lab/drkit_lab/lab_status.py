@@ -11,7 +11,7 @@ from docker import DockerClient
 from drkit.common.errors import PreflightFailed
 from drkit_lab import containers, docker_engine, routing_config
 from drkit_lab.containers import RUNNING
-from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, LabFiles, locate_lab_files
+from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, VOLUME_KEY, LabFiles, locate_lab_files
 from drkit_lab.k3s.real_k3s import is_stand_in, parse_version_line
 from drkit_lab.lifecycle import list_ready_nodes
 from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT
@@ -94,6 +94,7 @@ def describe_lab(
             "accounts": [asdict(account) for account in ACCOUNTS],
             "append_only_key": str(files.key(APPEND_KEY)),
             "full_access_key": str(files.key(FULL_KEY)),
+            "volume_key": str(files.key(VOLUME_KEY)),
         },
         "load_balancer": {
             "address": lab.first(ContainerRole.BALANCER).address,

@@ -26,11 +26,13 @@ from tests.support.kube.api_server import NAMESPACES, memory_api, resource
 from tests.unit.cluster.test_rbac import PROXIES
 
 OWN = EVERY_OPTION["kubernetes"]["namespace"]
+VOLUMES = f"{OWN}-volumes"
 DATABASE_NAMESPACES = ("postgres", "tenant", "found")
 ALL = set(COMPONENTS)
 WITHOUT_API = {"verify", "verify-deep", "prune"}
 DRILLS = {"drills", "drills-away"}
 WITH_DATABASES = ALL - WITHOUT_API - {"rehearsal"}
+WITH_SOURCES = DRILLS | {"backup-cluster", "check"}
 WITH_FAULTS = DRILLS | {"check", "uninstall"}
 
 
@@ -72,7 +74,9 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     expected |= {"backup-databases": vaults | api | configured, "prune": vaults | web}
     expected |= {"verify": vaults, "verify-deep": vaults}
     release, ports = render(), {}
-    for component, policy in release.of_kind("NetworkPolicy").items():
+    policies = release.of_kind("NetworkPolicy")
+    del policies["volume"]
+    for component, policy in policies.items():
         spec = policy["spec"]
         selector = spec["podSelector"]["matchLabels"].items()
         assert [name for name, pod in release.pods.items() if selector <= pod["metadata"]["labels"].items()] == [
@@ -87,6 +91,20 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     assert ports == expected
 
 
+def test_volume_jobs_have_the_only_privileged_namespace_and_reach_only_the_vaults() -> None:
+    (namespace,) = (obj["metadata"] for obj in render().objects if obj["kind"] == "Namespace")
+    assert (namespace["name"], namespace["labels"]["pod-security.kubernetes.io/enforce"]) == (VOLUMES, "privileged")
+    assert Config.model_validate(EVERY_OPTION).volume_job_namespace == VOLUMES
+    policy = render().of_kind("NetworkPolicy")["volume"]
+    assert policy["metadata"]["namespace"] == VOLUMES
+    assert policy["spec"] == {
+        "podSelector": {},
+        "policyTypes": ["Ingress", "Egress"],
+        "egress": [{"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}, {"ports": [{"port": 23}, {"port": 22}]}],
+    }
+    assert "drkit-volumes" not in render(REQUIRED).text
+
+
 KEY_HOLDERS = {
     "databases.passphrase": ALL,
     "databases.key": ALL,
@@ -97,6 +115,7 @@ KEY_HOLDERS = {
     **dict.fromkeys(("cluster.passphrase", "cluster.key", "far.passphrase", "far.key"), ALL - {"backup-databases"}),
     "signing.key": ALL - {"backup-databases", "prune"},
     **dict.fromkeys(("root.key", "read.token"), ALL - WITHOUT_API - {"backup-databases"}),
+    **{f"{name}.volume-key": ALL - WITHOUT_API - {"backup-databases"} for name in EVERY_OPTION["vaults"]},
     "write.token": WITH_FAULTS | {"service", "rehearsal"},
     **{f"{name}.prune-key": {"prune", "check"} for name in EVERY_OPTION["vaults"]},
     "box.prune-token": {"prune", "check"},
@@ -123,12 +142,9 @@ def test_each_key_is_mounted_only_where_it_is_needed(tmp_path: Path, monkeypatch
 
 WRITERS = {
     **{f"create pods/exec in {namespace}": WITH_DATABASES for namespace in DATABASE_NAMESPACES},
-    **{f"create pods/exec in {name}": {"backup-cluster", "check"} for name in ("store", "blog")},
-    **{
-        f"{verb} pods in {name}": {"backup-cluster", "check"}
-        for verb in ("create", "delete")
-        for name in ("blog", "wiki")
-    },
+    **{f"create pods/exec in {name}": WITH_SOURCES for name in ("store", "blog", "cloud", VOLUMES)},
+    **{f"{verb} jobs.batch in {VOLUMES}": WITH_SOURCES for verb in ("create", "delete")},
+    **{f"{verb} pods in {name}": WITH_SOURCES for verb in ("create", "delete") for name in ("blog", "wiki", "cloud")},
     **dict.fromkeys(("patch nodes", "delete pods", "create pods/eviction"), WITH_FAULTS),
     **{f"{verb} leases.coordination.k8s.io in kube-system": WITH_FAULTS | {"service"} for verb in ("create", "patch")},
     **dict.fromkeys(
@@ -191,10 +207,23 @@ def test_check_finds_the_charts_roles_sufficient_and_not_excessive(values: Value
     with memory_api() as api:
         api.resources.append(clusters)
         api.add(clusters, {"metadata": {"name": "db", "namespace": "found"}})
-        api.add(NAMESPACES, *({"metadata": {"name": name}} for name in (*DATABASE_NAMESPACES, OWN, "blog", "wiki")))
+        api.add(
+            NAMESPACES,
+            *({"metadata": {"name": name}} for name in (*DATABASE_NAMESPACES, OWN, VOLUMES, "blog", "wiki", "cloud")),
+        )
         api.granted = render(values).permissions("check")
         findings = [run_check(check) for check in permission_checks(Config.model_validate(values), connect(api.access))]
     assert [finding.message for finding in findings if finding.severity not in {"ok", "skipped"}] == []
+
+
+@pytest.mark.parametrize(("namespace", "file"), [(VOLUMES, "rbac-volume-jobs.yaml"), ("cloud", "rbac-databases.yaml")])
+def test_check_names_the_missing_role_of_volume_jobs_and_hooks(namespace: str, file: str) -> None:
+    with memory_api() as api:
+        api.granted = tuple(right for right in render().permissions("check") if right.namespace != namespace)
+        findings = map(run_check, permission_checks(Config.model_validate(EVERY_OPTION), connect(api.access)))
+        (failure,) = (finding for finding in findings if finding.is_failure)
+    assert f"create pods/exec in {namespace}" in failure.message
+    assert file in failure.hint
 
 
 def _installed(values: Values) -> list[Object]:

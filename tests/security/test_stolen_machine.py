@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from drkit.common.config.loader import load_config
 from drkit.setup.checks.credential_checks import SFTP_PORTS
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
@@ -122,6 +123,7 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     uploaded = sftp(account.full_key, account.port, f"put {site.path}/vault-keys.pub .ssh/authorized_keys")
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
+    assert load_config(site.config).vaults["cluster"].ssh.volume_key == site.path / "cluster.volume-key"
     results = run_check(site.path)
     for name in ("shared credentials", "file permissions", "SSH key of vault cluster", KEY_CHECK):
         assert results[name]["severity"] == "ok", results[name]

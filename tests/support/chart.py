@@ -52,6 +52,7 @@ Values = Mapping[str, Any]
 def vault(name: str, **settings: Any) -> dict[str, Any]:
     """Return the settings of a vault with credentials of its own."""
     ssh = {"key": f"{name}.key", "prune_key": f"{name}.prune-key", "known_hosts": "known_hosts"}
+    ssh["volume_key"] = f"{name}.volume-key"
     url = f"ssh://u1@box.example:23/./{name}"
     return {"url": url, "passphrase": {"file": f"{name}.passphrase"}, "ssh": ssh, **settings}
 
@@ -99,7 +100,11 @@ EVERY_OPTION: Values = {
         {"cnpg": "tenant/db", "databases": ["one", "no"], "read_from": "replica"},
         {"name": "billing", "dsn": {"file": "billing.dsn"}},
     ],
-    "volumes": [{"claim": "blog/files", "vaults": ["far"]}, {"namespace": "wiki", "labels": {"backup": "true"}}],
+    "volumes": [
+        {"claim": "blog/files", "vaults": ["far"]},
+        {"namespace": "wiki", "labels": {"backup": "true"}},
+        {"claim": "cloud/data", "hooks": {"before": "sync"}},
+    ],
     "command_sources": [{"workload": "store/db", "preset": "mysql"}, {"workload": "blog/cache", "preset": "redis"}],
     "max_source_gb": 12_000_000,
     "staging": "/srv/staging",

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.api import DRKIT_LABELS, Object, Resource
 
 
 class SkipRule(StrEnum):
@@ -58,6 +58,7 @@ _API_SERVER_CONFIG_MAPS: Final = frozenset(
 )
 RESTORE_RECORD: Final = "drkit-restore"
 """The ConfigMap in kube-system that identifies the restore that built a cluster."""
+VOLUME_JOB_LABELS: Final = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume"}
 _PACKAGED_CHART: Final = re.compile(re.escape("https://%{KUBERNETES_API}%/") + k3s.PACKAGED_CHART)
 
 _GENERATED_METADATA: Final = frozenset(
@@ -112,6 +113,8 @@ def skip_reason(obj: Object, kind: Resource) -> str:
         return kind_reason
     if "create" not in kind.verbs:
         return SkipRule.CLUSTER_GENERATED
+    if kind.kind in {"Job", "Pod"} and is_volume_job(obj):
+        return SkipRule.NODE_STATE
     metadata = fields.mapping(obj, "metadata")
     # An owner cannot regenerate the same passwords or certificates.
     if (kind.group, kind.plural) != ("", "secrets") and (reason := _skip_dependent(obj, kind)):
@@ -163,6 +166,11 @@ def is_finished_job(obj: Object) -> bool:
     """Return whether the object is a Job that has completed or failed."""
     is_job = (obj.get("apiVersion"), obj.get("kind")) == ("batch/v1", "Job")
     return is_job and (fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed"))
+
+
+def is_volume_job(obj: Object) -> bool:
+    """Return whether a Job or a pod only reads or fills a volume for a drkit process, which no restore brings back."""
+    return fields.namespace(obj).endswith("-volumes") and VOLUME_JOB_LABELS.items() <= fields.labels(obj).items()
 
 
 def is_status_rebuilt(kind: Resource) -> bool:

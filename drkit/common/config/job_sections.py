@@ -65,7 +65,7 @@ class ScheduleConfig(Model):
     time_zone: Zone = "UTC"
     """Applies to all schedules, including those of the vaults."""
     limit: Seconds = Field(default=12 * 3600.0, gt=0)
-    """The default time limit of a job."""
+    """The default time limit of a job. With ``volumes``, the cluster's backup and the verifications have none."""
     prune: JobConfig | None = JobConfig(cron="30 4 * * *")
     """Runs ``drkit prune``, which applies the retention policies."""
     verify: JobConfig | None = JobConfig(cron="0 5 * * 1-6")

@@ -29,6 +29,7 @@ UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
 
 _DATABASE_BACKUP = "backup-databases"
 _WITH_PRUNE_KEYS = ("prune", "check")
+_WITHOUT_NODE_KEYS = (_DATABASE_BACKUP, "verify", "verify-deep", "prune")
 
 
 class PodSetup(Value):
@@ -106,6 +107,8 @@ def for_component(config: Config, component: str) -> Config:
         changes[("staging",)] = Path(tempfile.gettempdir())
     for name in () if component in _WITH_PRUNE_KEYS else config.vaults:
         changes |= {("vaults", name, "ssh", "prune_key"): None, ("vaults", name, "storage_box", "prune_token"): None}
+    if component in _WITHOUT_NODE_KEYS:
+        changes |= {("vaults", name, "ssh", "volume_key"): None for name in config.vaults}
     config = _with_changes(config, changes)
     if component != _DATABASE_BACKUP:
         return config

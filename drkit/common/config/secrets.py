@@ -117,12 +117,12 @@ def find_shared_credentials(config: Config, identify: Callable[[Credential], Has
         for (kind, _), names in users.items()
         if len(names) > 1
     ]
-    return list(dict.fromkeys(messages))  # key and prune_key may both be shared
+    return list(dict.fromkeys(messages))  # several of a vault's SSH keys may be shared
 
 
 def _credentials(vault: VaultConfig) -> Iterator[tuple[str, Credential]]:
     yield "passphrase", vault.passphrase
     if vault.is_remote:
         yield "SSH key", vault.ssh.key
-        if vault.ssh.prune_key is not None:
-            yield "SSH key", vault.ssh.prune_key
+        for key in filter(None, (vault.ssh.prune_key, vault.ssh.volume_key)):
+            yield "SSH key", key

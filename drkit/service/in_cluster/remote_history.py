@@ -81,7 +81,8 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
 
     with reporter.task(job.job):
         wait_for(f"Job {name}", require_ended, seconds=math.inf, interval=_POLL_SECONDS)
-        return wait_for(f"Job {name}", read_result, seconds=job.limit_seconds, interval=_CONTINUED_POLL_SECONDS)
+        limit = job.limit_seconds or math.inf
+        return wait_for(f"Job {name}", read_result, seconds=limit, interval=_CONTINUED_POLL_SECONDS)
 
 
 def _query(release: ChartRelease, arguments: Sequence[str], declared: type[T]) -> T:

@@ -10,8 +10,9 @@ changes never repeat a run.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from pathlib import Path
@@ -20,7 +21,7 @@ from cronsim import CronSim
 
 from drkit.common.config.job_sections import JobConfig, ScheduleConfig
 from drkit.common.config.model import Config
-from drkit.common.config.sections import WAL
+from drkit.common.config.sections import CLUSTER, DATABASES, WAL
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.providers.plugins import installed_plugins
@@ -66,9 +67,10 @@ class ScheduledJob:
     Attributes:
         name: ``backup/VAULT`` for backups, otherwise the kind.
         kind: one of ``drkit.service.monitor.job_events.KINDS``.
-        limit: the time limit in seconds.
+        limit: the time limit in seconds, or infinity.
         arguments: the command line after ``drkit``.
         uses: the vaults, and possibly ``CLUSTER_RESOURCE``, that the job needs exclusively.
+        transfers_volumes: whether the job reads or writes volumes, which can take a day.
     """
 
     name: str
@@ -77,6 +79,13 @@ class ScheduledJob:
     limit: float
     arguments: tuple[str, ...]
     uses: frozenset[str]
+    _: KW_ONLY
+    transfers_volumes: bool = False
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the job protects the databases, and so must not wait for a transfer of volumes."""
+        return self.name in (f"{BACKUP}/{DATABASES}", WAL_LAG)
 
     @property
     def is_retryable(self) -> bool:
@@ -133,7 +142,13 @@ def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
             times = CronSchedule(settings.schedule, schedule.time_zone)
             arguments = ("backup", vault, *_common_options(file))
             uses = frozenset(config.vaults_for_group(vault))
-            yield ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
+            job = ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
+            yield _with_volumes(config, job, None) if vault == CLUSTER else job
+
+
+def _with_volumes(config: Config, job: ScheduledJob, limit: float | None) -> ScheduledJob:
+    """Mark a job that transfers the volumes, if there are any. Only a stall or its own ``limit`` then ends it."""
+    return replace(job, limit=limit or math.inf, transfers_volumes=True) if config.volumes else job
 
 
 def _make_job(
@@ -148,10 +163,9 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     make_job, common = partial(_make_job, schedule), _common_options(file)
     if schedule.prune is not None:
         yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
-    if schedule.verify is not None:
-        yield make_job(VERIFY, schedule.verify, vaults, "verify", *common)
-    if schedule.verify_deep is not None:
-        yield make_job(VERIFY_DEEP, schedule.verify_deep, vaults, "verify", "--deep", *common)
+    for kind, settings, options in ((VERIFY, schedule.verify, ()), (VERIFY_DEEP, schedule.verify_deep, ("--deep",))):
+        if settings is not None:
+            yield _with_volumes(config, make_job(kind, settings, vaults, "verify", *options, *common), settings.limit)
     if schedule.harden is not None and (config.patches or config.failover):
         plan = ("--plan",) if schedule.harden.plan else ()
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
@@ -170,7 +184,8 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     elif schedule.rehearsal is not None:
         lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
         command = ("rehearse", "start", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
-        yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
+        job = make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
+        yield _with_volumes(config, job, job.limit)  # it keeps the limit, because its servers cost money
 
 
 def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from datetime import datetime
 from pathlib import Path
 
@@ -29,7 +30,7 @@ class JobOverview(Value):
     kind: str
     cron: str
     time_zone: str
-    limit_seconds: float
+    limit_seconds: float | None
     command: tuple[str, ...]
     next: Timestamp
     running_since: Timestamp | None
@@ -68,7 +69,7 @@ def describe_job(job: ScheduledJob, stored: JobRecord | None, now: datetime, *, 
         kind=job.kind,
         cron=job.times.cron,
         time_zone=job.times.zone,
-        limit_seconds=job.limit,
+        limit_seconds=job.limit if math.isfinite(job.limit) else None,
         command=("drkit", *job.arguments),
         next=next_start(record),
         running_since=record.running.started if record.running and scheduler_running else None,

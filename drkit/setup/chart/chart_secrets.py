@@ -109,6 +109,8 @@ def _group_of(config: Config, path: KeyPath) -> str:
         return _GROUP_BY_SECTION[str(path[0])]
     if path[-1] in {"prune_key", "prune_token"}:
         return "prune"
+    if path[-1] == "volume_key":
+        return "nodes"
     if path[2] == "storage_box":
         return "service"
     return "databases" if path[1] in database_vaults(config) else "cluster"

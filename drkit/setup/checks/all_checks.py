@@ -21,6 +21,7 @@ from drkit.service.monitor.status_assessment import check_escrow_facts
 from drkit.service.read_status import read_escrow_facts
 from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
+from drkit.setup.checks.volume_key_checks import volume_key_checks
 from drkit.sources.kinds import KINDS
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
@@ -72,7 +73,9 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     results = [*(check.wait() for check in running_basic), *cluster_errors]
     results += [check.wait() for check in [*running_cluster, *running_other]]
     # Last, because a Storage Box accepts only ten connections at a time.
-    security = check_runner.start([*ssh_key_checks(config), *local_credential_checks(config, file)])
+    security = check_runner.start(
+        [*ssh_key_checks(config), *volume_key_checks(config), *local_credential_checks(config, file)]
+    )
     results += [check.wait() for check in security]
     # After the other checks of the vaults, because it reads the topology from them.
     results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]

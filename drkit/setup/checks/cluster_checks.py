@@ -12,6 +12,7 @@ from drkit.cluster.kube.access_review import (
     DATABASES_RBAC_FILE,
     DRILLS_RBAC_FILE,
     READ_RBAC_FILE,
+    VOLUME_JOBS_RBAC_FILE,
     ApiPermission,
     is_allowed,
     load_permissions,
@@ -149,9 +150,11 @@ _FOR_PATCHES = tuple(
 
 def permission_checks(config: Config, api: KubeApi) -> list[CheckSpec]:
     """Return the checks for missing and excess permissions."""
+    volumes = CheckSpec("permissions to read volumes", partial(_check_volume_permissions, config, api))
     return [
         CheckSpec("permissions to read the cluster", partial(_check_permissions, api, READ_RBAC_FILE)),
         CheckSpec("permissions to read databases", partial(_check_database_permissions, config, api)),
+        *([volumes] if _volume_permissions(config) else []),
         CheckSpec("permissions to drill", partial(_check_drill_permissions, config, api)),
         CheckSpec("excess permissions", partial(_check_excess, config, api), warn_only=True),
     ]
@@ -192,6 +195,27 @@ def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
         return sorted(names)  # as in a backup, an account that cannot list clusters uses the configured ones
 
 
+def _volume_permissions(config: Config) -> dict[ApiPermission, str]:
+    """Return what the Jobs and the hooks of volumes need, each with the hint that grants it."""
+    required = {}
+    if config.volumes and config.volume_job_image:
+        for permission in load_permissions(VOLUME_JOBS_RBAC_FILE):
+            required[replace(permission, namespace=config.volume_job_namespace)] = rbac_hint(VOLUME_JOBS_RBAC_FILE)
+    for entry in config.volumes:
+        namespace = entry.namespace or str(entry.claim).partition("/")[0]
+        for verb in ("create", "get") if entry.hooks else ():
+            required[ApiPermission(verb, "", "pods/exec", namespace)] = rbac_hint(DATABASES_RBAC_FILE, namespace)
+    return required
+
+
+def _check_volume_permissions(config: Config, api: KubeApi) -> Finding:
+    required = _volume_permissions(config)
+    if missing := missing_permissions(api, required):
+        hints = {required[permission] for permission in missing}
+        raise KubeRefused(403, _describe_missing(missing), "; ".join(sorted(hints)))
+    return passed(f"all {len(required)} for Jobs and hooks")
+
+
 def _check_excess(config: Config, api: KubeApi) -> Finding:
     if config.cluster.kubeconfig == "ssh":
         return skipped("drkit uses the server's administrator account over SSH and stores no token")
@@ -216,6 +240,7 @@ def _excess_exec(config: Config, api: KubeApi) -> list[ApiPermission]:
     if granted := _granted_permissions(api, everywhere):
         return granted
     namespaces = {namespace["metadata"]["name"] for namespace in list_if_served(api, "/api/v1/namespaces")}
+    namespaces -= {permission.namespace for permission in _volume_permissions(config)}
     others = sorted(namespaces.difference(_database_namespaces(config, api)))
     return _granted_permissions(
         api, [replace(permission, namespace=name) for name in others for permission in everywhere]

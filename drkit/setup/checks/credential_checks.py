@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -36,7 +36,7 @@ _KEYGEN_SECONDS = 20.0
 SFTP_PORTS = {23: 22}
 """The second port of the same account, by the port in the vault's URL."""
 _SSH_PORT = 22
-_SSH_FAILED = 255
+SSH_FAILED = 255
 _SFTP_SECONDS = 20.0
 _CHECK_SECONDS = 90.0
 _REMOVE_BLOCK_HINT = (
@@ -147,25 +147,19 @@ def ssh_key_checks(config: Config) -> list[CheckSpec]:
 
 def _check_key(name: str, vault: VaultConfig) -> Finding:
     key = f"vaults.{name}.ssh.key"
-    port = urlsplit(vault.url).port or _SSH_PORT
     shell = run_remote(vault, ["pwd"])
-    if shell.status == _SSH_FAILED:
+    if shell.status == SSH_FAILED:
         return skipped(f"cannot log in: {process.tail(shell.stderr)}")
-    if shell.stdout.startswith(b"/") or _try_sftp(vault, port).status == 0:
-        message = f"{key} is not append-only: it has shell or SFTP access on port {port} and can delete all backups"
+    volume_key = {f"vaults.{name}.ssh.volume_key": vault.ssh.volume_key} if vault.ssh.volume_key else {}
+    if has_file_access(vault, shell):
+        _check_second_port(vault, volume_key)
+        access = f"shell or SFTP access on port {_port(vault)}"
+        message = f"{key} is not append-only: it has {access} and can delete all backups"
         if vault.ssh.prune_key is not None:  # the user relies on append-only
             raise PreflightFailed(message, _RESTRICT_HINT)
         return warning(message, _RESTRICT_HINT)
-    if second_port := SFTP_PORTS.get(port):
-        sftp = _try_sftp(vault, second_port)
-        if sftp.status == 0:
-            raise PreflightFailed(
-                f"{key} bypasses append-only: it has SFTP access on port {second_port} and can delete all backups",
-                _REMOVE_BLOCK_HINT,
-            )
-        if "Permission denied (" not in sftp.stderr:
-            message = f"cannot test {key} for SFTP access on port {second_port}: {process.tail(sftp.stderr)}"
-            return warning(message, f"to be sure, {_REMOVE_BLOCK_HINT}")
+    if untested := _check_second_port(vault, {key: vault.ssh.key, **volume_key}):
+        return untested
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
         message = f"{key} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
         return warning(message, "prune from another machine, or rely on Storage Box snapshots")
@@ -175,15 +169,50 @@ def _check_key(name: str, vault: VaultConfig) -> Finding:
     )
 
 
-def _try_sftp(vault: VaultConfig, port: int) -> process.Completed:
+def with_key(vault: VaultConfig, key: Path | None) -> VaultConfig:
+    """Return a vault's settings for a login with another SSH key."""
+    return vault.model_copy(update={"ssh": vault.ssh.model_copy(update={"key": key})})
+
+
+def has_file_access(vault: VaultConfig, pwd: process.Completed) -> bool:
+    """Return whether the vault's key has a shell or SFTP on the vault's port, given the result of running ``pwd``."""
+    return pwd.stdout.startswith(b"/") or _try_sftp(vault, _port(vault), [vault.ssh.key]).status == 0
+
+
+def _port(vault: VaultConfig) -> int:
+    return urlsplit(vault.url).port or _SSH_PORT
+
+
+def _check_second_port(vault: VaultConfig, keys: Mapping[str, Path | None]) -> Finding | None:
+    """Raise ``PreflightFailed`` if a key has SFTP access there. Return a warning if that cannot be tested."""
+    port = SFTP_PORTS.get(_port(vault))
+    if not (port and keys):
+        return None
+    # One login offers all keys, because sshd blocks a client after a few failed ones (PerSourcePenalties).
+    sftp = _try_sftp(vault, port, list(keys.values()))
+    if sftp.status == 0:
+        *others, last = keys
+        setting = next((name for name in others if _try_sftp(vault, port, [keys[name]]).status == 0), last)
+        raise PreflightFailed(
+            f"{setting} bypasses append-only: it has SFTP access on port {port} and can delete all backups",
+            _REMOVE_BLOCK_HINT,
+        )
+    if "Permission denied (" in sftp.stderr:
+        return None
+    message = f"cannot test {' and '.join(keys)} for SFTP access on port {port}: {process.tail(sftp.stderr)}"
+    return warning(message, f"to be sure, {_REMOVE_BLOCK_HINT}")
+
+
+def _try_sftp(vault: VaultConfig, port: int, keys: Sequence[Path | None]) -> process.Completed:
     url = urlsplit(vault.url)
     # Port 22 has its own host keys, which are not pinned. An unknown one must not look like a refused login, and
     # public key authentication gives an impostor nothing. OpenSSH uses the first value of each option.
     options = ["StrictHostKeyChecking=no", f"UserKnownHostsFile={os.devnull}", "ControlPath=none", "LogLevel=ERROR"]
     argv = ["sftp", "-b", os.devnull, "-P", str(port), *(f"-o{option}" for option in options)]
-    argv += shlex.split(borg_command.remote_shell(vault.ssh))[1:]
+    argv += shlex.split(borg_command.remote_shell(with_key(vault, keys[0]).ssh))[1:]
+    argv += (word for key in keys[1:] for word in ("-i", str(key)))
     argv.append(f"{url.username}@[{url.hostname}]" if url.username else f"[{url.hostname}]")
     try:
         return process.run(argv, deadline=_SFTP_SECONDS, env=process.clean_environment())
     except process.DeadlineExceeded as error:
-        return process.Completed(_SSH_FAILED, b"", str(error))
+        return process.Completed(SSH_FAILED, b"", str(error))

@@ -260,3 +260,13 @@ def test_generated_objects_are_skipped_and_user_objects_applied(
 
 def test_read_only_kinds_are_skipped() -> None:
     assert _reason("metrics.k8s.io", "pods", _object("metrics.k8s.io/v1", "PodMetrics"), "get", "list")
+
+
+@pytest.mark.parametrize(("group", "plural", "kind"), [("batch", "jobs", "Job"), ("", "pods", "Pod")])
+def test_jobs_that_read_volumes_are_not_restored(group: str, plural: str, kind: str) -> None:
+    labels = {"app.kubernetes.io/name": "drkit", "app.kubernetes.io/component": "volume"}
+    metadata = {"namespace": "drkit-volumes", "labels": labels}
+    assert _reason(group, plural, _object("v1", kind, metadata)) == "node-state"
+    assert _reason(group, plural, _object("v1", kind, {**metadata, "namespace": "shop"})) == ""
+    assert _reason(group, plural, _object("v1", kind, {**metadata, "labels": {}})) == ""
+    assert _reason("networking.k8s.io", "networkpolicies", _object("v1", "NetworkPolicy", metadata)) == ""

@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from multiprocessing.process import BaseProcess
@@ -16,7 +17,8 @@ import pytest
 
 from drkit.service.in_cluster.event_spool import EventSpool, StartedJob
 from drkit.service.monitor.job_events import JobOutcome
-from drkit.service.schedule.job_queue import JobQueue
+from drkit.service.schedule import job_queue
+from drkit.service.schedule.job_queue import JobQueue, JobTicket
 from drkit.service.schedule.job_runner import JobRunner
 from drkit.service.schedule.jobs import ScheduledJob
 from tests.support import ROOT
@@ -99,6 +101,41 @@ def test_jobs_start_in_order_as_their_predecessors_are_killed(fork: Fork, tmp_pa
     assert [JobQueue("shop").has(name) for name in uses] == [False, True, True, True]
     kill(children["second"])
     until(lambda: (tmp_path / "third").read_text() == "running")
+
+
+def test_jobs_that_wait_for_volumes_delay_no_database_backup(fork: Fork, tmp_path: Path) -> None:
+    """The drill waits for both backups, although the second one came after it."""
+    volumes = enqueue(fork, tmp_path / "cluster", replace(using("backup/cluster", "c"), transfers_volumes=True))
+    enqueue(fork, tmp_path / "drills", using("drills", "cdw"))
+    databases = enqueue(fork, tmp_path / "databases", using("backup/databases", "d"))
+    assert [(tmp_path / name).read_text() for name in ("drills", "databases")] == ["backup/cluster", "running"]
+    assert find_blocker(using("wal-lag", "w")) == ""
+    kill(volumes)
+    assert find_blocker(using("wal-lag", "w")) == "drills"
+    tickets = {
+        1: JobTicket(job="drills", uses=frozenset("cdw")),
+        2: JobTicket(job="backup/databases", uses=frozenset("d"), since=BEGIN),
+    }
+    assert job_queue.find_blocker(using("drills", "cdw"), 1, tickets, BEGIN) == "backup/databases"
+    kill(databases)
+    until(lambda: (tmp_path / "drills").read_text() == "running")
+
+
+@pytest.mark.parametrize(
+    ("running", "minutes", "waiting", "blocker"),
+    [
+        ("verify", 29, "backup/databases", "verify"),
+        ("verify", 31, "backup/databases", ""),
+        ("verify", 31, "wal-lag", ""),
+        ("verify", 600, "prune", "verify"),
+        ("verify", 600, "drills", "verify"),
+        ("drills", 600, "backup/databases", "drills"),
+    ],
+)
+def test_only_urgent_jobs_join_a_long_transfer(running: str, minutes: int, waiting: str, blocker: str) -> None:
+    ticket = JobTicket(job=running, uses=frozenset("d"), since=BEGIN, transfers_volumes=running == "verify")
+    now = BEGIN + timedelta(minutes=minutes)
+    assert job_queue.find_blocker(using(waiting, "d"), 2, {1: ticket}, now) == blocker
 
 
 def test_job_excludes_its_own_other_run_but_not_another_clusters(fork: Fork, tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.service.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
+from drkit.service.schedule.schedule_overview import JobOverview, describe_job
 
 VAULTS = """\
 vaults:
@@ -44,6 +47,21 @@ def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
     assert jobs["verify-deep"].arguments == ("verify", "--deep", *common)
     assert jobs["backup/cluster"].uses == {"cluster"}
     assert jobs["prune"].uses == BOTH_VAULTS
+
+
+def test_jobs_that_transfer_volumes_have_no_default_limit(tmp_path: Path) -> None:
+    assert not any(job.transfers_volumes for job in _jobs(tmp_path, VAULTS).values())
+    extra = 'volumes: [{claim: a/b}]\nschedule: {limit: 1h, verify: {cron: "0 5 * * *", limit: 2h}}\n'
+    jobs = _jobs(tmp_path, VAULTS + extra)
+    assert {name: (job.limit, job.transfers_volumes) for name, job in jobs.items()} == {
+        "backup/cluster": (math.inf, True),
+        "backup/databases": (3600, False),
+        "prune": (3600, False),
+        "verify": (7200, True),
+        "verify-deep": (math.inf, True),
+    }
+    overview = describe_job(jobs["backup/cluster"], None, datetime.now(UTC), scheduler_running=False)
+    assert JobOverview.model_validate_json(overview.model_dump_json()).limit_seconds is None
 
 
 def test_backup_locks_every_vault_it_writes_to(tmp_path: Path) -> None:

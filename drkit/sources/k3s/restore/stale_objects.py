@@ -18,7 +18,13 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, Operation, Resource
-from drkit.cluster.kube.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
+from drkit.cluster.kube.restorable import (
+    RESTORE_RECORD,
+    is_volume_job,
+    provisioner,
+    strip_generated_fields,
+    unbind_claim,
+)
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.suspend_workloads import (
     controller_identity,
@@ -50,13 +56,14 @@ CSI_NODES = _resource("storage.k8s.io", "v1", "csinodes", "CSINode", namespaced=
 CLUSTERS = _resource("postgresql.cnpg.io", "v1", "clusters", "Cluster")
 POOLERS = _resource("postgresql.cnpg.io", "v1", "poolers", "Pooler")
 _STATEFUL_SETS = _resource("apps", "v1", "statefulsets", "StatefulSet")
+_JOBS = _resource("batch", "v1", "jobs", "Job")
 WORKLOADS = (
     _resource("apps", "v1", "deployments", "Deployment"),
     _resource("apps", "v1", "replicasets", "ReplicaSet"),
     _STATEFUL_SETS,
     _resource("apps", "v1", "daemonsets", "DaemonSet"),
     _resource("batch", "v1", "cronjobs", "CronJob"),
-    _resource("batch", "v1", "jobs", "Job"),
+    _JOBS,
 )
 SUSPENDABLE_KINDS = (POOLERS, *WORKLOADS)
 """In the order in which they are resumed."""
@@ -117,8 +124,11 @@ class CleanupPlan:
 def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan:
     """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
     lost = _lost_volumes(objects, request)
+    volume_jobs = [job for job in objects[_JOBS] if is_volume_job(job) and _predates_backup(job, request)]
+    objects = {**objects, _JOBS: [job for job in objects[_JOBS] if not is_volume_job(job)]}
     operations = [
         *_update_record(objects, request),
+        *(operation for job in volume_jobs for operation in _delete(_JOBS, job)),
         *_suspend_workloads(objects, request),
         *_delete_pods(objects[PODS], request),
         *_record_claims(objects, request, lost),
