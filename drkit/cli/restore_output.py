@@ -22,6 +22,7 @@ from drkit.restore.report_output import format_report
 from drkit.restore.restore_report import PlanPreview, RestoreReport
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restorer import RestoredTable
+from drkit.steps.step import Step
 from drkit.vault.site import Site
 
 
@@ -71,6 +72,11 @@ def show_plan(plan: PlanPreview, *, as_json: bool) -> None:
         raise typer.Exit(PreflightFailed.exit_code)
 
 
+def _earlier_steps(step: Step) -> str:
+    awaited = f"; if necessary: {', '.join(step.awaits)}" if step.awaits else ""
+    return ", ".join(step.needs) + awaited
+
+
 def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     """Return the lines that ``--plan`` prints. ``brief`` leaves out the dependencies of each step."""
     mode = "" if plan.mode is RestoreMode.DATABASES else f", mode {plan.mode},"
@@ -80,7 +86,7 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     lines += [f"note: {printable_message(note)}" for note in plan.notes]
     lines += ["", "steps:"]
     rows = [
-        [str(number), printable(step.id), printable(step.describe()), printable(", ".join(step.needs))]
+        [str(number), printable(step.id), printable(step.describe()), printable(_earlier_steps(step))]
         for number, step in enumerate(plan.steps, 1)
     ]
     if brief:

@@ -146,7 +146,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     """Build the report of a finished or unfinished restore. The history must contain an attempt."""
     attempts, runs = _replay(plan, history)
     done = sorted((run for run in runs if run.completed), key=lambda run: run.start)
-    critical = find_critical_path(plan.steps, {run.id: run.seconds for run in done})
+    critical = find_critical_path(_as_run(plan.steps, done), {run.id: run.seconds for run in done})
     results = history.results
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
@@ -234,6 +234,16 @@ def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
         if isinstance(record := message.value, OldDnsRecord):
             records.setdefault((record.name, record.type), record)
     return tuple(records.values())
+
+
+def _as_run(steps: Sequence[Step], runs: Sequence[StepReport]) -> list[Step]:
+    """Count an awaited step as a need if it had ended when the later step started."""
+    starts, ends = {run.id: run.start for run in runs}, {run.id: round(run.start + run.seconds, 3) for run in runs}
+
+    def waited_for(step: Step) -> tuple[str, ...]:
+        return tuple(name for name in step.awaits if name in ends and ends[name] <= starts.get(step.id, 0.0))
+
+    return [step.replace(needs=step.needs + waited_for(step)) for step in steps]
 
 
 def find_critical_path(steps: Sequence[Step], seconds: Mapping[str, float]) -> CriticalPath:

@@ -10,11 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, Stalled
 from drkit.common.progress import NullTask
 from drkit.common.waiting import poll
+from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
@@ -30,7 +32,7 @@ _POLL_SECONDS = 1.0
 
 
 def ready_steps(steps: Iterable[Step], done: Collection[str], running: Collection[Step]) -> list[Step]:
-    """Return the steps that can start now, in plan order."""
+    """Return the steps whose needs and limits let them start now, in plan order."""
     busy = Counter(step.limit for step in running)
     started = {*done, *(step.id for step in running)}
     ready = []
@@ -101,17 +103,24 @@ class PlanExecutor:
         done = self._context.results.keys() - {step.id for step in steps if step.always_run}
         errors: dict[str, BaseException] = {}
         running: dict[Future[None], Step] = {}
-        with ThreadPoolExecutor(MAX_PARALLEL_STEPS, "restore") as pool:
+        with (
+            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "restore") as pool,
+            ThreadPoolExecutor(MAX_PARALLEL_STEPS, "early-start") as askers,
+        ):
+            early = EarlyStarts(self._context, self._record, askers)
             try:
                 while True:
-                    startable = [] if self._failed.is_set() else [step for step in steps if step.id not in errors]
+                    early.collect()
+                    candidates = [] if self._failed.is_set() else [step for step in steps if step.id not in errors]
+                    startable = [step for step in candidates if early.allows(step, done, is_busy=bool(running))]
                     for step in ready_steps(startable, done, running.values()):
                         running[pool.submit(self._run_step, step)] = step
-                    if not running:
+                    awaited: list[Future[Any]] = [*running, *early.questions]
+                    if not awaited:
                         break
-                    finished, _ = wait(running, _POLL_SECONDS, FIRST_COMPLETED)
+                    finished, _ = wait(awaited, _POLL_SECONDS, FIRST_COMPLETED)
                     process.check_interrupt()
-                    outcomes = {running.pop(future).id: future.exception() for future in finished}
+                    outcomes = {running.pop(future).id: future.exception() for future in finished & running.keys()}
                     failed = {name: error for name, error in outcomes.items() if error is not None}
                     self._warn_of_failures(failed, running.values())
                     done |= outcomes.keys() - failed.keys()

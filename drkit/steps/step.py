@@ -94,6 +94,8 @@ class Step(Value):
 
     needs: tuple[str, ...] = ()
     """The ids of the steps that must finish first."""
+    awaits: tuple[str, ...] = ()
+    """Further such steps. While background loads are unfinished, ``reason_to_wait`` decides whether they matter."""
     source: str = ""
     """The source that the step reads, if any."""
 
@@ -125,6 +127,10 @@ class Step(Value):
     def is_skipped(self, context: RestoreContext) -> bool:
         """Return whether earlier steps have left this one nothing to do."""
         return self.is_only_for(context.given_up, context.plan)
+
+    def reason_to_wait(self, call: StepCall) -> str:  # noqa: ARG002 - for subclasses
+        """Return why the step cannot start before the steps that it ``awaits``; empty if it can. Change nothing."""
+        return "it needs all data"
 
     def data_location(self, context: RestoreContext) -> DataLocation | None:  # noqa: ARG002 - for subclasses
         """Return where workloads find what this step loads."""
@@ -171,7 +177,7 @@ def _dump_step(step: Step) -> dict[str, Any]:
 
 
 def sort_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return the steps, each after those that it needs.
+    """Return the steps, each after those that it needs or awaits.
 
     Raises:
         ValueError: an id is duplicate or unknown, or the dependencies have a cycle.
@@ -179,10 +185,11 @@ def sort_steps(steps: Sequence[Step]) -> list[Step]:
     by_id = {step.id: step for step in steps}
     if duplicates := [name for name, count in Counter(step.id for step in steps).items() if count > 1]:
         raise ValueError(f"steps with the same id: {', '.join(sorted(duplicates))}")
-    if unknown := {need for step in steps for need in step.needs} - by_id.keys():
+    earlier = {step.id: step.needs + step.awaits for step in steps}
+    if unknown := {need for needs in earlier.values() for need in needs} - by_id.keys():
         raise ValueError(f"unknown dependencies: {', '.join(sorted(unknown))}")
     try:
-        return [by_id[name] for name in TopologicalSorter({step.id: step.needs for step in steps}).static_order()]
+        return [by_id[name] for name in TopologicalSorter(earlier).static_order()]
     except CycleError as error:
         raise ValueError(f"dependency cycle: {', '.join(sorted(set(error.args[1])))}") from error
 
@@ -195,7 +202,9 @@ class RestorePlan(Value):
     request: RestoreRequest
     mode: RestoreMode = RestoreMode.DATABASES
     steps: tuple[Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)], ...] = ()
-    """Only ``needs`` determine when a step runs. This order is for display."""
+    """``needs`` and ``awaits`` determine when a step runs. Among steps that share a limit, this order does."""
+    background: tuple[str, ...] = ()
+    """The ids of the steps that hold back only what uses their data."""
     sources: tuple[PlannedSource, ...] = ()
     machines: tuple[PlannedMachine, ...] = ()
     """All other machines join the first one."""
@@ -307,6 +316,12 @@ class RestoreContext:
     def data_locations(self) -> dict[str, DataLocation]:
         """Return where workloads find each source that the plan loads."""
         return {step.source: place for step in self.plan.steps if (place := step.data_location(self))}
+
+    def loading(self) -> dict[str, DataLocation]:
+        """Return where workloads find each source whose background load is neither done nor given up."""
+        unfinished = set(self.plan.background) - self.results.keys()
+        steps = (step for step in self.plan.steps if step.id in unfinished)
+        return {step.source: step.data_location(self) or DataLocation() for step in steps}
 
     def retry_command(self, source: str) -> str:
         """Return the command that restores one of the plan's sources into the cluster once it runs."""
