@@ -18,6 +18,7 @@ from drkit.restore import old_cluster
 from drkit.restore.fencing import Fence
 from drkit.restore.previous_restores import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
+from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.kinds import kind_of
 from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
@@ -117,6 +118,8 @@ def _signs_of_use(
     # Health URLs do not matter here: during an outage, production still holds the only copy of its newest data.
     if summary and summary.succeeded and not summary.is_rehearsal:
         yield "it finished, and its servers are running"
+    if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
+        yield "it has moved the traffic, and its servers are running"
     for server in config.cluster.servers:
         # After --replace the name is also the old server's, and proves nothing.
         if server.name in servers and server.name.endswith(naming.short_id(restore_id)):
