@@ -74,6 +74,12 @@ class Fence(Step):
                 context, must_be_off=_has_managed_balancer(context) and not context.request.replace_servers
             )
 
+    def reason_to_wait(self, call: StepCall) -> str:
+        # Without the option, the preflight has found the old cluster dead.
+        if call.context.request.powers_off_after_loading:
+            return "--switch-off lets the old cluster run until all data is restored"
+        return ""
+
     def run(self, call: StepCall) -> FencedCluster:
         if call.context.request.old_is_dead:
             call.note("the old cluster was not checked or fenced (--old-is-dead)")

@@ -270,6 +270,19 @@ def check_health_url(url: str, address: str) -> str:
     return "" if status in _HEALTHY_STATUSES else f"{url} at {address} answers {status}"
 
 
+def describe_outage(url: str, addresses: Iterable[str]) -> str:
+    """Return the error status with which the addresses answer ``url``; empty if one is healthy, or if none answers."""
+    outage = ""
+    for address in addresses:
+        with suppress(*_HTTP_ERRORS):
+            status = _fetch_status(url, address)
+            if status in _HEALTHY_STATUSES:
+                return ""
+            if status != http.client.BAD_REQUEST:  # the answer of a server that expects the PROXY protocol
+                outage = f"{url} at {address} answers {status}"
+    return outage
+
+
 def probe_health_urls(urls: Iterable[str]) -> tuple[HealthEndpoint, ...]:
     """Return the endpoints at which a cluster answers users now, healthy or not.
 

@@ -13,7 +13,7 @@ from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.step_order import order_steps
 from drkit.sources.kinds import KINDS, find_kind, kind_of
 from drkit.steps.plan_contents import PlannedSource
-from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.step import RestorePlan, sort_steps
 from drkit.vault.points.selection import (
@@ -154,6 +154,7 @@ def complete_draft(draft: PlanDraft) -> RestorePlan:
         request=request,
         mode=draft.mode,
         steps=steps,
+        background=tuple(step.id for step in draft.steps[RestorePhase.BACKGROUND_DATA]),
         machines=tuple(draft.machines),
         namespaces=tuple(draft.namespaces),
         pending=draft.pending,

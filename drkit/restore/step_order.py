@@ -13,7 +13,8 @@ from drkit.steps.step import Step
 
 def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     """Return all steps of the plan, each with the steps that it waits for."""
-    graph, phases, request = _Graph(), draft.steps, draft.request
+    phases, request = draft.steps, draft.request
+    graph = _Graph(has_background=bool(phases[RestorePhase.BACKGROUND_DATA]))
     # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
     takes_over = draft.mode.is_rebuild and not request.is_rehearsal
     fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
@@ -24,42 +25,55 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     nodes = graph.add(phases[RestorePhase.NODES], after=machines)
     nodes = graph.add(phases[RestorePhase.SUSPEND], after=nodes)
     objects = graph.add(phases[RestorePhase.OBJECTS], after=nodes)
+    background = graph.add(phases[RestorePhase.BACKGROUND_DATA], after=objects) if graph.has_background else ()
     data = graph.add(phases[RestorePhase.DATA], after=objects) + graph.add(phases[RestorePhase.EXTERNAL_DATA])
-    data = graph.add(phases[RestorePhase.SERVER_DATA], after=data)
+    data = graph.add(phases[RestorePhase.SERVER_DATA], after=data, awaits=background)
     data = graph.add(phases[RestorePhase.OWNERS], after=data)
 
     # Otherwise the old cluster runs until the data is verified.
     if fence and not fenced:
-        data = fenced = graph.add(fence, after=data)
+        data = fenced = graph.add(fence, after=data, awaits=background)
     # Each of these needs the fence directly: a resumed restore repeats the fence, but not the completed steps after it.
     data = graph.add(phases[RestorePhase.OLD_STORAGE], after=data, always=fenced)
     data = graph.add(phases[RestorePhase.OLD_STORAGE_DATA], after=data, always=fenced)
-    data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced)
-    resumed = graph.add(phases[RestorePhase.RESUME], after=data, always=fenced)
+    data = graph.add(phases[RestorePhase.APPLICATION_DATA], after=data, always=fenced, awaits=background)
+    running = graph.add(phases[RestorePhase.EARLY_RESUME], after=data, always=fenced)
+    loaded = graph.add(phases[RestorePhase.BACKGROUND_RESUME], always=running + fenced)
+    resumed = graph.add(phases[RestorePhase.RESUME], after=running + background + loaded, always=fenced)
 
     verified = graph.add(phases[RestorePhase.FINAL_STATE], after=resumed)
     if takes_over:
-        serving = graph.add(traffic_steps(draft), after=resumed)
-        graph.add(dns_steps(draft), after=verified + serving)
+        serving = graph.add(traffic_steps(draft), after=running, awaits=resumed)
+        graph.add(dns_steps(draft), after=serving, awaits=verified)
     graph.add(phases[RestorePhase.HANDOVER], after=verified)
     return tuple(graph.steps)
 
 
 class _Graph:
-    def __init__(self) -> None:
+    def __init__(self, *, has_background: bool) -> None:
+        self.has_background = has_background
         self.steps: list[Step] = []
 
     def add(
-        self, steps: Sequence[Step], *, after: tuple[str, ...] = (), always: tuple[str, ...] = ()
+        self,
+        steps: Sequence[Step],
+        *,
+        after: tuple[str, ...] = (),
+        always: tuple[str, ...] = (),
+        awaits: tuple[str, ...] = (),
     ) -> tuple[str, ...]:
         """Add a phase, and return the ids of the steps that end it.
 
         Args:
             after: what a step waits for unless it names its own needs.
             always: what every step waits for.
+            awaits: the same, but a step may go ahead while background data is loading; see ``early_start``.
         """
+        if not self.has_background:
+            after, awaits = awaits + after, ()
         for step in steps:
-            self.steps.append(step.replace(needs=tuple(dict.fromkeys((step.needs or after) + always))))
+            needs = tuple(dict.fromkeys((step.needs or after) + always))
+            self.steps.append(step.replace(needs=needs, awaits=awaits))
         needed = {need for step in steps for need in step.needs}
         return tuple(step.id for step in steps if step.id not in needed) or after
 

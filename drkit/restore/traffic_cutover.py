@@ -1,4 +1,7 @@
-"""The steps that move traffic once the old cluster is fenced: load balancer, health check and DNS."""
+"""The steps that move traffic once the old cluster is fenced: load balancer, health check and DNS.
+
+While volumes are loading, only the health URLs can tell whether the site needs them. Without one, the traffic waits.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ _HEALTHY_SECONDS = 300.0
 """Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""
 _COMMAND_SECONDS = 120.0
 _RECORD_FAMILIES = {"A": 4, "AAAA": 6}
+_NO_HEALTH_URL = "no health URL shows whether the site works without it"
 
 
 def traffic_steps(draft: PlanDraft) -> list[Step]:
@@ -66,8 +70,16 @@ class MoveBalancer(CutoverStep):
     action = "balancer"
     title = "move floating IPs; wait for healthy load balancer targets"
 
+    def reason_to_wait(self, call: StepCall) -> str:
+        """Ask the nodes directly. If they give no answer, the site can be checked only through the load balancer."""
+        if not call.context.config.health:
+            return _NO_HEALTH_URL
+        addresses = _ingress_addresses(call.context)
+        outages = (old_cluster.describe_outage(check.url, addresses) for check in call.context.config.health)
+        return next(filter(None, outages), "")
+
     def move_traffic(self, call: StepCall) -> MovedTraffic:
-        infrastructure = call.context.shared(Infrastructure)
+        infrastructure, is_early = call.context.shared(Infrastructure), bool(call.context.loading())
         provider, desired = infrastructure.provider, infrastructure.desired
         balancer = provider.ensure_load_balancer(desired)
         for floating in desired.floating_ips:
@@ -84,8 +96,9 @@ class MoveBalancer(CutoverStep):
             seconds=_patience(call),
         )
         if unhealthy := unhealthy_targets(statuses, balancer.targets):
-            with _unless_data_is_given_up(call):
-                _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
+            if not is_early:  # otherwise the ingress controller may be waiting for its volume; CheckHealth follows
+                with _unless_data_is_given_up(call):
+                    _require_healthy_ports(balancer.name, statuses, unhealthy, _patience(call))
             call.warn(f"load balancer {balancer.name}: {', '.join(unhealthy)}")
         return MovedTraffic(
             addresses=balancer.addresses, is_new_entry=balancer.outcome == CREATED and not desired.floating_ips
@@ -104,18 +117,21 @@ class CheckHealth(Step):
     def describe(self) -> str:
         return f"{self.title} through the new load balancer" if self.through_balancer else self.title
 
+    def reason_to_wait(self, call: StepCall) -> str:
+        return "; ".join(_find_problems(call.context))
+
     def run(self, call: StepCall) -> None:
-        addresses, checks = _ingress_addresses(call.context), call.context.config.health
-
-        def find_problems() -> list[str]:
-            return [problem for check in checks if (problem := _check_any_address(check.url, addresses))]
-
-        if problems := poll(find_problems, until=not_, seconds=_patience(call)):
+        if problems := poll(lambda: _find_problems(call.context), until=not_, seconds=_patience(call)):
             with _unless_data_is_given_up(call):
                 raise RestoreFailed(
                     "\n".join([f"not healthy after {_patience(call):.0f} s:", *problems]),
                     "investigate with kubectl; DNS records were not changed",
                 )
+
+
+def _find_problems(context: RestoreContext) -> list[str]:
+    addresses = _ingress_addresses(context)
+    return [problem for check in context.config.health if (problem := _check_any_address(check.url, addresses))]
 
 
 def _expects_outage(call: StepCall) -> bool:
@@ -165,6 +181,10 @@ class UpdateDns(CutoverStep):
     title = "update DNS records; the report keeps the old values"
 
     names: tuple[str, ...]
+
+    def reason_to_wait(self, call: StepCall) -> str:
+        # The health check may have passed in an earlier attempt.
+        return "; ".join(_find_problems(call.context)) if call.context.config.health else _NO_HEALTH_URL
 
     def move_traffic(self, call: StepCall) -> UpdatedDns:
         addresses = _ingress_addresses(call.context)

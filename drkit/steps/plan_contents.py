@@ -35,7 +35,7 @@ class PlannedMachine:
 class PendingData:
     """The data that is missing when a rebuilt cluster starts. Each restorer adds what its steps will fill.
 
-    The workloads that use any of it stay suspended until the step ``resume-workloads``;
+    The workloads that use any of it stay suspended until it is verified;
     the module ``workloads_to_suspend`` finds them.
     """
 

@@ -28,6 +28,8 @@ class RestorePhase(Enum):
     """In a running cluster, stop the workloads that must not run while their data is replaced."""
     OBJECTS = auto()
     """Apply Kubernetes objects. The workloads that need ``PendingData`` are suspended."""
+    BACKGROUND_DATA = auto()
+    """In a rebuild, load and verify data that may take hours. Until ``RESUME``, only its users wait for it."""
     DATA = auto()
     """Load and verify data in the cluster."""
     EXTERNAL_DATA = auto()
@@ -42,10 +44,14 @@ class RestorePhase(Enum):
     """Load data into that storage."""
     APPLICATION_DATA = auto()
     """Load data through workloads that must not run beside the old cluster."""
+    EARLY_RESUME = auto()
+    """Resume the workloads that do not wait for ``BACKGROUND_DATA``. From here on, a healthy site gets its traffic."""
+    BACKGROUND_RESUME = auto()
+    """Resume further workloads, each step after the background load that it names."""
     RESUME = auto()
-    """Resume the suspended workloads."""
+    """Resume all workloads that are still suspended."""
     FINAL_STATE = auto()
-    """Complete the running cluster, and compare it with the backup. DNS changes only after this."""
+    """Complete the running cluster, and compare it with the backup. DNS waits for this, unless data is loading."""
     HANDOVER = auto()
     """Prepare for the user's next step, and for the next failure. Traffic does not wait for this."""
 

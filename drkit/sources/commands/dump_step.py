@@ -18,10 +18,11 @@ from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_wo
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import awaited_sources, resume_patch
-from drkit.sources.volumes.volume_steps import VOLUME_LIMIT, claim_path
+from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
+from drkit.sources.volumes.volume_steps import claim_path
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
+from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.step_results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
@@ -47,7 +48,7 @@ class LoadDump(Step):
 
     action = "load-dump"
     title = "load the dump in a pod of {workload}"
-    limit = VOLUME_LIMIT
+    limit = ConcurrencyLimit("dumps", PARALLEL_LOADS)
     loads_source = True
 
     workload: Ref
@@ -62,6 +63,19 @@ class LoadDump(Step):
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
         )
+
+    def reason_to_wait(self, call: StepCall) -> str:
+        """Name a loading volume that the workload mounts. If the workload is not found, any in its namespace counts."""
+        api, (namespace, name) = admin_api(call), self.workload
+        loading = [claim for location in call.context.loading().values() for claim in location.claims]
+        paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
+        workloads = [workload for path in paths if (workload := get_if_exists(api, path))]
+        recorded = self.data_location(call.context).claims
+        for claim in loading:
+            is_mounted = find_volume_users(workloads, [claim]) if workloads else claim.namespace == namespace
+            if is_mounted or claim in recorded:
+                return f"{self.workload} needs the volume {claim}"
+        return ""
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
         live, (namespace, name) = context.shared(LiveObjects), self.workload

@@ -1,7 +1,7 @@
 """Planning the restore of volumes, and extracting their files.
 
 A claim that is filled or reattached becomes part of ``PendingData``. That is why a rebuild keeps its workloads
-suspended until the step ``ResumeWorkloads``.
+suspended until it is ready.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import UsageError
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref
+from drkit.sources.k3s.restore.early_resume import plan_early_resume
 from drkit.sources.objects.restore.backed_up_objects import selected_namespaces
+from drkit.sources.volumes.details import VolumeDetails
 from drkit.sources.volumes.old_volumes import HETZNER_DRIVER, USE_BACKUP_HINT, OldVolumes
 from drkit.sources.volumes.volume_files import ArchiveSubset, is_within, list_volume_files
 from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles, ReattachVolumes, VerifyVolume
@@ -39,7 +41,7 @@ class VolumeRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         old = draft.shared(OldVolumes)
         _plan_old_volumes(draft, old)
-        for source in draft.of_kind("volumes"):
+        for source in sorted(draft.of_kind("volumes"), key=lambda source: VolumeDetails.of(source).bytes):
             claim = Ref.parse(source.name.partition("/")[2])
             if source.name in draft.selected:
                 require_workload_copy(draft, source)
@@ -112,8 +114,11 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolum
         if request.volumes == FROM_BACKUP:
             draft.overwrites.append(source.name)
     else:
+        phase = phase if survivor else RestorePhase.BACKGROUND_DATA
         loaded = draft.add(phase, LoadVolume(source=source.name, claim=claim, survived=survivor is not None))
-        draft.add(phase, VerifyVolume(source=source.name, claim=claim), loaded)
+        loaded = draft.add(phase, VerifyVolume(source=source.name, claim=claim), loaded)
+        if not survivor:
+            plan_early_resume(draft, claim, loaded)
 
 
 def _claims_without_backup(draft: PlanDraft) -> Iterator[tuple[Ref, Sequence[str]]]:

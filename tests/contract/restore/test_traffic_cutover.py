@@ -16,13 +16,15 @@ import pytest
 
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import HealthUrl
-from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
 from drkit.restore import teardown
 from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
 from drkit.restore.traffic_cutover import CheckHealth
+from drkit.steps.restore_journal import StatusEntry
+from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step_results import GivenUp, OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
@@ -32,7 +34,7 @@ from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
 from tests.support.restore.planning import machine_plan
-from tests.support.restore.step_runner import StepRunner, summary_of, write_journal
+from tests.support.restore.step_runner import FakeStep, StepRunner, summary_of, write_journal
 
 TOKEN = "a-token-for-tests"
 CONFIG = """
@@ -253,6 +255,26 @@ def test_the_load_balancer_waits_for_health(
     assert result.addresses
     assert not result.is_new_entry
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
+
+
+def test_load_balancer_does_not_fail_while_the_ingress_controller_may_wait_for_its_volume(
+    api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
+) -> None:
+    case = start_restore(api, tmp_path, port)
+    load, plan, machines.healthy = FakeStep(name="load", source="volumes/a/b"), case.context.plan, False
+    case.context.plan = plan.replace(steps=(*plan.steps, load), background=(load.id,))
+    assert case.run("balancer").addresses
+    assert any("port 80 unhealthy" in warning for warning in case.texts("warning"))
+
+
+def test_unfinished_restore_that_has_moved_the_traffic_is_not_deleted(
+    api: HetznerStandIn, tmp_path: Path, port: int
+) -> None:
+    case = start_restore(api, tmp_path, port)
+    moved = StatusEntry(step="dns", status=RunStatus.DONE, result=MovedTraffic())
+    write_journal(case.context.plan, moved, restore_id="restore-1")
+    with pytest.raises(TargetNotEmpty, match="has moved the traffic"):
+        teardown.destroy_restore(case.context.config, case.shared.provider, "restore-1")
 
 
 def test_traffic_moves_although_a_site_has_no_data(

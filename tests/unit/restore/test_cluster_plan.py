@@ -75,10 +75,11 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
 
 
 def prerequisites(steps: tuple[Step, ...]) -> dict[str, set[str]]:
-    """Return the transitive dependencies of each step."""
+    """Return the transitive dependencies of each step, if none starts early."""
     found: dict[str, set[str]] = {}
     for step in sort_steps(steps):
-        found[step.id] = set(step.needs).union(*(found[dependency] for dependency in step.needs))
+        earlier = step.needs + step.awaits
+        found[step.id] = set(earlier).union(*(found[dependency] for dependency in earlier))
     return found
 
 
@@ -92,7 +93,7 @@ def test_plan_is_deterministic_and_topologically_sorted(plan: RestorePlan) -> No
     steps = plan.steps
     read: set[str] = set()
     for step in steps:
-        assert set(step.needs) <= read
+        assert {*step.needs, *step.awaits} <= read
         read.add(step.id)
     assert all(step.describe() and step.action for step in steps)
 

@@ -47,11 +47,11 @@ def plan(
         return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
 
 
-def before(restore: RestorePlan, step_id: str = "resume-workloads") -> set[str]:
+def before(restore: RestorePlan, step_id: str = "resume-workloads", *, early: bool = False) -> set[str]:
     needed = {step_id}
     for step in reversed(restore.steps):
         if step.id in needed:
-            needed.update(step.needs)
+            needed.update(step.needs, () if early else step.awaits)
     return needed
 
 
@@ -111,6 +111,34 @@ def test_shared_storage_and_applications_wait_for_the_fence() -> None:
     assert "fence" in before(plan(NFS), LOAD)
     assert "fence" in before(plan(NFS, volumes="backup"), "merge-files shop/data")
     assert "fence" in before(plan(now=None, preset="sqlite"), DUMP)
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_load_into_a_new_volume_is_a_need_only_of_its_own_resume_and_the_final_steps(mode: str) -> None:
+    restore = plan(now=None, mode=mode, others=(source("volumes/blog/files"),))
+    for step in (DUMP, "owners", "fence", "resume-ready", "resume-ready blog/files", "balancer", "health", "dns"):
+        assert LOAD not in before(restore, step, early=True)
+    for step in ("resume-ready shop/data", "resume-workloads", "objects", "field-managers"):
+        assert LOAD in before(restore, step, early=True)
+    for step in ("resume-ready", "resume-ready shop/data", "balancer", "dns"):
+        assert {DUMP, "fence", f"settings {MAIN}/docfast"} <= before(restore, step, early=True)
+
+
+def test_resumed_restore_repeats_the_fence_before_it_resumes_the_users_of_a_volume() -> None:
+    restore = plan(now=None)
+    done = before(restore, "resume-ready shop/data") - {"fence", "resume-ready shop/data"}
+    assert not [step.id for step in ready_steps(restore.steps, done, ()) if step.action.startswith("resume")]
+
+
+def test_smaller_volumes_start_first() -> None:
+    sizes = {"a/large": 200 * 10**9, "b/small": 10, "c/medium": 10**6}
+    restore = plan(others=tuple(source(f"volumes/{claim}", details={"bytes": size}) for claim, size in sizes.items()))
+    assert [str(step.claim) for step in restore.steps_of(LoadVolume)] == ["b/small", "c/medium", "a/large"]
+
+
+def test_dump_does_not_queue_behind_volumes() -> None:
+    steps = {step.id: step for step in plan(now=None).steps}
+    assert steps[DUMP].limit != steps[LOAD].limit
 
 
 def test_rehearsal_cannot_write_to_live_data() -> None:

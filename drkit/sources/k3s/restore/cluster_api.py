@@ -35,7 +35,8 @@ from drkit.sources.objects.restore.suspend_workloads import (
     unannotate_patch,
     withhold_patch,
 )
-from drkit.sources.objects.restore.workloads_to_suspend import workloads_without_data
+from drkit.sources.objects.restore.workload_managers import read_manager_accounts
+from drkit.sources.objects.restore.workloads_to_suspend import workloads_waiting_for_loads, workloads_without_data
 from drkit.steps.plan_contents import DataLocation
 
 NODE_READY_SECONDS = 600.0
@@ -132,6 +133,14 @@ def find_withheld(api: KubeApi) -> set[ObjectIdentity]:
     """Return the workloads that wait for a source."""
     workloads = (workload for kind in stale_objects.WORKLOADS for workload in _list_objects(api, kind))
     return {object_identity(workload) for workload in workloads if awaited_sources(workload)}
+
+
+def find_waiting_for_loads(api: KubeApi, loading: Iterable[DataLocation]) -> set[ObjectIdentity]:
+    """Return ``workloads_waiting_for_loads`` for the claims of these locations."""
+    claims = {claim for location in loading for claim in location.claims}
+    managers = read_manager_accounts(api, {claim.namespace for claim in claims}) if claims else set()
+    workloads = [workload for kind in stale_objects.WORKLOADS for workload in _list_objects(api, kind)]
+    return workloads_waiting_for_loads(workloads, claims, managers)
 
 
 def withhold_workloads(

@@ -1,8 +1,8 @@
 """Why a rebuild suspends a workload. Both modes of restore ask ``workloads_to_suspend``.
 
 An application that starts on an empty volume or database initializes it, and its writes would mix with the restored
-data. So it waits until the step ``resume-workloads``, which follows the verification of the data. Each kind of source
-lists the claims and Services that it fills in the plan's ``PendingData``.
+data. So it waits until the databases and its own volumes are verified, and the old cluster is fenced. Each kind of
+source lists the claims and Services that it fills in the plan's ``PendingData``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.api import Object, Resource, is_drkit_object
 from drkit.cluster.kube.restorable import is_finished_job
 from drkit.common.values import Ref
 from drkit.sources.objects.restore.database_clients import (
@@ -33,6 +33,7 @@ from drkit.sources.objects.restore.suspend_workloads import (
     object_identity,
     pod_spec,
 )
+from drkit.sources.objects.restore.workload_managers import service_account
 from drkit.steps.plan_contents import DataLocation
 
 
@@ -62,6 +63,22 @@ def workloads_to_suspend(
     references = find_database_references(by_kind["Cluster"], by_kind["Pooler"], by_kind["Secret"], hosts)
     clients = find_database_clients(workloads, references, by_kind["ConfigMap"], by_kind["Secret"])
     return select_workloads(workloads, clients | find_volume_users(workloads, claims))
+
+
+def workloads_waiting_for_loads(
+    workloads: Sequence[Object], claims: Collection[Ref], managers: Collection[Ref]
+) -> set[ObjectIdentity]:
+    """Return the workloads that do not resume early: the users of the claims, and whatever could start those.
+
+    Args:
+        claims: the claims that are still loading.
+        managers: the service accounts that may change workloads in the namespaces of these claims.
+    """
+    return find_volume_users(workloads, claims) | {
+        object_identity(obj)
+        for obj in workloads
+        if is_deferred_controller(obj) or is_drkit_object(obj) or service_account(obj) in managers
+    }
 
 
 def workloads_without_data(

@@ -1,0 +1,46 @@
+"""Resuming workloads while volumes are still loading. ``workloads_waiting_for_loads`` says which have to wait."""
+
+from __future__ import annotations
+
+from drkit.common.values import Ref
+from drkit.sources.k3s.restore import cluster_api
+from drkit.sources.k3s.restore.node_steps import ResumedWorkloads
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.step import ConcurrencyLimit, Step, StepCall, StepCategory
+from drkit.target.admin_api import admin_api
+
+
+def plan_early_resume(draft: PlanDraft, claim: Ref, loaded: str) -> None:
+    """Resume the workloads of a claim after the step with the id ``loaded``, and all others without waiting for it."""
+    if not draft.steps[RestorePhase.EARLY_RESUME]:
+        draft.add(RestorePhase.EARLY_RESUME, ResumeReadyWorkloads())
+    draft.add(RestorePhase.BACKGROUND_RESUME, ResumeReadyWorkloads(claim=claim), loaded)
+
+
+class ResumeReadyWorkloads(Step):
+    """Resumes every workload that has all its data by now. ``ResumeWorkloads`` follows, and reports the others."""
+
+    action = "resume-ready"
+    category = StepCategory.OBJECTS
+    limit = ConcurrencyLimit("resume", 1)
+
+    claim: Ref | None = None
+    """The claim whose load precedes the step."""
+
+    @property
+    def subject(self) -> str:
+        return str(self.claim or "")
+
+    def describe(self) -> str:
+        if self.claim:
+            return "resume the workloads that were waiting only for this volume"
+        return "resume the workloads that need none of the volumes that are still loading"
+
+    def run(self, call: StepCall) -> ResumedWorkloads:
+        api, context = admin_api(call), call.context
+        # In this order, a load that is given up in between counts as both, and never as neither.
+        loading, given_up = context.loading(), context.given_up
+        waiting = cluster_api.find_waiting_for_loads(api, loading.values())
+        withheld = cluster_api.withhold_workloads(api, context.data_locations(), given_up) if given_up else {}
+        resumed, _ = cluster_api.resume_workloads(api, dict.fromkeys(waiting, "a volume is loading") | withheld)
+        return ResumedWorkloads(resumed=resumed)
