@@ -161,7 +161,7 @@ class Scenario:
         assert point["volumes"] == []
         copies = [source for source in point["sources"] if source["name"] == "volumes/files/idle"]
         assert [copy["vault"] for copy in copies] == ["cluster", "offsite"]
-        assert len({copy["details"]["digest"] for copy in copies}) == 1
+        assert len({copy["details"]["files"] for copy in copies}) == 1
         until(lambda: not old.pods("drkit-mount"), _SECONDS, 1)
 
     def restore_into_running_cluster(self, old: Workloads) -> None:
@@ -229,7 +229,7 @@ def test_volumes_and_dumps_are_restored_before_their_workloads_resume(scenario: 
     assert {step["status"] for step in report["steps"]} == {"done"}
     order = [step["id"] for step in report["steps"]]
     for claim in CLAIMS.keys() - {"surviving"}:
-        assert order.index(f"verify-volume files/{claim}") < order.index("resume-workloads")
+        assert order.index(f"load-volume files/{claim}") < order.index("resume-workloads")
     new = Workloads(scenario.csi.connect(f"{mode}-1"))
     new.scale("idle", 1)
     for claim in CLAIMS:

@@ -75,10 +75,11 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
 
 
 def prerequisites(steps: tuple[Step, ...]) -> dict[str, set[str]]:
-    """Return the transitive dependencies of each step."""
+    """Return the transitive dependencies of each step, if none starts early."""
     found: dict[str, set[str]] = {}
     for step in sort_steps(steps):
-        found[step.id] = set(step.needs).union(*(found[dependency] for dependency in step.needs))
+        earlier = step.needs + step.awaits
+        found[step.id] = set(earlier).union(*(found[dependency] for dependency in earlier))
     return found
 
 
@@ -92,7 +93,7 @@ def test_plan_is_deterministic_and_topologically_sorted(plan: RestorePlan) -> No
     steps = plan.steps
     read: set[str] = set()
     for step in steps:
-        assert set(step.needs) <= read
+        assert {*step.needs, *step.awaits} <= read
         read.add(step.id)
     assert all(step.describe() and step.action for step in steps)
 
@@ -106,8 +107,7 @@ def test_workloads_resume_only_after_verification_and_fencing(plan: RestorePlan)
         assert data <= required[released]
         assert set(step_ids(steps, "fence")) <= required[released]
         assert set(step_ids(steps, "postgres")) <= required[released]
-        assert set(step_ids(steps, "verify-volume")) <= required[released]
-        assert len(step_ids(steps, "verify-volume")) == len(plan.steps_of(LoadVolume))
+        assert {step.id for step in plan.steps_of(LoadVolume)} <= required[released]
     assert len(step_ids(steps, "resume-workloads")) == (plan.mode != PARTIAL)
 
 

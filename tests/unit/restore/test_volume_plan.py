@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from drkit.common.errors import PreflightFailed, RestoreFailed, UsageError
+from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProviderVolume
 from drkit.sources.objects.restore.database_clients import find_database_clients, find_database_references
 from drkit.sources.volumes.volume_claims import NetworkVolume
-from drkit.sources.volumes.volume_steps import LoadVolume, VerifyVolume
+from drkit.sources.volumes.volume_steps import LoadVolume
 from drkit.steps.executor import ready_steps
 from drkit.steps.step import RestorePlan
-from drkit.steps.step_results import StepResult
 from drkit.target.infrastructure import resources_for_plan
-from tests.support import builders
 from tests.support.builders import source
 from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore
-from tests.support.restore.step_runner import ETCD, MANIFESTS, StepRunner, make_plan
+from tests.support.restore.step_runner import ETCD, MANIFESTS
 
 HCLOUD = NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
 NFS = NetworkVolume(name="pv", claim="shop/data", dynamic=False)
@@ -47,11 +44,11 @@ def plan(
         return from_document(RestorePlan, to_document(resolve_restore(replace(backup, topology=topology), **options)))
 
 
-def before(restore: RestorePlan, step_id: str = "resume-workloads") -> set[str]:
+def before(restore: RestorePlan, step_id: str = "resume-workloads", *, early: bool = False) -> set[str]:
     needed = {step_id}
     for step in reversed(restore.steps):
         if step.id in needed:
-            needed.update(step.needs)
+            needed.update(step.needs, () if early else step.awaits)
     return needed
 
 
@@ -113,6 +110,34 @@ def test_shared_storage_and_applications_wait_for_the_fence() -> None:
     assert "fence" in before(plan(now=None, preset="sqlite"), DUMP)
 
 
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_load_into_a_new_volume_is_a_need_only_of_its_own_resume_and_the_final_steps(mode: str) -> None:
+    restore = plan(now=None, mode=mode, others=(source("volumes/blog/files"),))
+    for step in (DUMP, "owners", "fence", "resume-ready", "resume-ready blog/files", "balancer", "health", "dns"):
+        assert LOAD not in before(restore, step, early=True)
+    for step in ("resume-ready shop/data", "resume-workloads", "objects", "field-managers"):
+        assert LOAD in before(restore, step, early=True)
+    for step in ("resume-ready", "resume-ready shop/data", "balancer", "dns"):
+        assert {DUMP, "fence", f"settings {MAIN}/docfast"} <= before(restore, step, early=True)
+
+
+def test_resumed_restore_repeats_the_fence_before_it_resumes_the_users_of_a_volume() -> None:
+    restore = plan(now=None)
+    done = before(restore, "resume-ready shop/data") - {"fence", "resume-ready shop/data"}
+    assert not [step.id for step in ready_steps(restore.steps, done, ()) if step.action.startswith("resume")]
+
+
+def test_smaller_volumes_start_first() -> None:
+    sizes = {"a/large": 200 * 10**9, "b/small": 10, "c/medium": 10**6}
+    restore = plan(others=tuple(source(f"volumes/{claim}", details={"bytes": size}) for claim, size in sizes.items()))
+    assert [str(step.claim) for step in restore.steps_of(LoadVolume)] == ["b/small", "c/medium", "a/large"]
+
+
+def test_dump_does_not_queue_behind_volumes() -> None:
+    steps = {step.id: step for step in plan(now=None).steps}
+    assert steps[DUMP].limit != steps[LOAD].limit
+
+
 def test_rehearsal_cannot_write_to_live_data() -> None:
     assert plan(preset=None, expires=TOMORROW).skipped == ("database/billing", "command/shop/db")
     assert not before(plan(NFS, preset=None, expires=TOMORROW)) & {LOAD, DUMP}
@@ -156,15 +181,3 @@ def test_lost_claim_of_a_skipped_dump_counts_as_data_loss() -> None:
 
 def test_rehearsal_does_not_wait_for_a_server_that_gets_no_volume() -> None:
     assert DUMP not in before(plan(NFS, expires=TOMORROW))
-
-
-def test_volume_is_verified_even_if_fencing_was_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = LoadVolume(claim=Ref("shop", "files"), source="volumes/shop/files")
-    verify = VerifyVolume(claim=load.claim, source=load.source, needs=(load.id, "fence"))
-    runner = StepRunner(make_plan(load, verify), [builders.source(load.source)])
-    monkeypatch.setattr(VerifyVolume, "open_claim", Mock(side_effect=RuntimeError("opened")))
-    runner.results.update({"fence": StepResult(skipped=True), load.id: StepResult()})
-    with pytest.raises(RestoreFailed, match="opened"):
-        runner.run(verify)
-    runner.results[load.id] = StepResult(skipped=True)
-    assert runner.run(verify).skipped

@@ -48,6 +48,7 @@ class VolumeRepository:
             remote.Popen = controller.connect_relay
         # In a session of its own, ssh outlives the signal that stops the task, and carries Borg's last checkpoint.
         os.environ.update(access.environment, BORG_RSH=f"setsid {shell}", BORG_BASE_DIR=str(scratch))
+        os.environ.setdefault("USER", str(os.geteuid()))  # Borg records it, and fails if no account has this id
         borg_archive.safe_ns = lambda nanoseconds: nanoseconds  # Borg would limit times to the years 1970 to 2038
 
     def provide_passphrase(self) -> None:

@@ -6,7 +6,7 @@ RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
         systemd systemd-sysv ca-certificates \
         containerd runc containernetworking-plugins iptables ipset nftables conntrack socat ethtool \
-        iproute2 iputils-ping kmod procps curl e2fsprogs \
+        iproute2 iputils-ping kmod procps curl e2fsprogs borgbackup \
         postgresql-client-17 python3 python3-cryptography python3-yaml \
     # etcd for the k3s stand-in. It is unpacked, not installed: a k3s node has no etcd service and no etcdctl on PATH.
     && cd /tmp && apt-get download 'etcd-server=3.5.16-*' 'etcd-client=3.5.16-*' \
