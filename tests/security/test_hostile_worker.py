@@ -141,7 +141,7 @@ def test_lying_agent_costs_only_its_volume(site: VolumeSite, output: bytes, monk
     (site.directory / "lie").write_bytes(output)
     attach = site.node.attach
     monkeypatch.setattr(site.node, "attach", lambda _: attach(["cat", str(site.directory / "lie"), "-"]))
-    sources = [site.cluster.source(site.node), Source("globals/shop", vaults=("cluster",), kind="globals")]
+    sources: list[Any] = [site.cluster.source(site.node), Source("globals/shop", vaults=("cluster",), kind="globals")]
     neighbor, volume = create_point(site.site, sources, SystemClock(), PlainReporter()).descriptor.sources
     assert (neighbor.ok, volume.ok, volume.error.isprintable()) == (True, False, True)
 

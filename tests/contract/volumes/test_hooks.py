@@ -24,9 +24,9 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
 
 
 def hooks(pod: CommandPod, before: str = "", after: str = "", **settings: Any) -> AbstractContextManager[None]:
-    commands = {"before": f"echo before >>~/log; {before}", "after": f"echo after >>~/log; {after}"}
+    settings |= {"before": f"echo before >>~/log; {before}", "after": f"echo after >>~/log; {after}"}
     api = cast("Any", pod)
-    return quiet_moment(api, ClaimAccess(api, Ref("shop", "data"), lambda _: None), VolumeHooks(**commands, **settings))
+    return quiet_moment(api, ClaimAccess(api, Ref("shop", "data"), lambda _: None), VolumeHooks(**settings))
 
 
 def log(pod: CommandPod) -> list[str]:

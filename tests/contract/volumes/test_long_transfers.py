@@ -4,6 +4,7 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -91,7 +92,10 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     proxy.on_limit = lambda: (is_held.set(), may_continue.wait(120))  # type: ignore[func-returns-value]
     proxy.cut_after(5 * MB)
     monkeypatch.setattr(backup, "FIRST_INTERIM_SECONDS", 0)
-    sources = [direct.cluster.source(direct.node), Source("globals/shop", vaults=("cluster",), kind="globals")]
+    sources: list[Any] = [
+        direct.cluster.source(direct.node),
+        Source("globals/shop", vaults=("cluster",), kind="globals"),
+    ]
     with ThreadPoolExecutor() as pool:
         running = pool.submit(backup.create_point, direct.site, sources, SystemClock(), PlainReporter())
         try:

@@ -41,7 +41,8 @@ def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite
             (site.root / "file").write_text(content)
             settle(site.root)
         clock.moment += DAY
-        linked = site.back_up(clock).linked
+        site.back_up(clock)
+    linked = site.entry.linked
     assert linked
     _, second = archives(site)
     assert linked.archive == second
@@ -76,7 +77,7 @@ def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
     assert sum(halves) == whole > 2_000_000 > 1.4 * max(halves)
     site.damage_data()
     for options in ({}, {"point": "latest"}, {"point": "latest", "deep": True}):
-        assert "is damaged" in problems(site, **options)  # type: ignore[arg-type]
+        assert "is damaged" in problems(site, **options)
 
 
 def test_shares_of_irregular_runs_leave_no_gap() -> None:
