@@ -1,12 +1,6 @@
 {{- /* The namespace of the Jobs that read volumes. They mount directories of the nodes, which the release's forbids. */}}
 {{- if .Values.volumes }}
 {{- $namespace := print .Release.Namespace "-volumes" }}
-{{- /*
-drkit creates the namespace if a backup runs before the chart is installed, and Helm refuses to take over such an object.
-A restore brings back Helm's annotations, so the namespace then stays in the release.
-*/}}
-{{- $existing := lookup "v1" "Namespace" "" $namespace }}
-{{- if or (not $existing) (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $existing) .Release.Name) }}
 ---
 apiVersion: v1
 kind: Namespace
@@ -15,7 +9,6 @@ metadata:
   labels:
     {{- include "drkit.labels" "volume" | nindent 4 }}
     pod-security.kubernetes.io/enforce: privileged
-{{- end }}
 
 {{ include "drkit.role" (list . "volume-jobs" $namespace `
 - {apiGroups: [batch], resources: [jobs], verbs: [create, delete]}

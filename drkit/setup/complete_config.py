@@ -157,6 +157,14 @@ def add_sources(file: Path, ask: Ask) -> Iterator[str]:
         yield f"added: the files of {', '.join(claims)}"
 
 
+def install_programs(file: Path, ask: Ask) -> Iterator[str]:
+    """Offer to install what the configured sources need on the nodes."""
+    config = load_config(file)
+    if config.cluster.is_configured and (api := connect_cluster(config.cluster)):
+        for kind in KINDS.values():
+            yield from kind.install_programs(config, api, ask)
+
+
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Add the target for a rebuild, and the way in which it gets the traffic."""
     config = load_config(file)

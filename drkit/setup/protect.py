@@ -29,6 +29,7 @@ from drkit.setup.complete_config import (
     add_read_token,
     add_sources,
     add_target,
+    install_programs,
 )
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.start_jobs import start_jobs
@@ -44,6 +45,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
     yield from _attempt("configuration", add_basics(file, choices))
     yield from _attempt("notification", add_notification(file, choices))
     yield from _attempt(SOURCES, add_sources(file, ask))
+    yield from _attempt("nodes", install_programs(file, ask))
     target = list(_attempt("target", add_target(file, choices)))
     yield from target
     yield from _attempt("token", add_read_token(file, choices.read_token))

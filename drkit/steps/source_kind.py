@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, TypeVar
@@ -242,6 +242,10 @@ class SourceKind(Generic[D]):
     def suggest_dump(self, workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
         """Suggest a source for a database in the workload that none of the named ``sources`` dumps."""
         return None
+
+    def install_programs(self, config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterable[str]:
+        """Offer to install what the kind's backups need on the nodes, and return a line for each change."""
+        return ()
 
     def locate_database(self, source: str) -> tuple[Ref, str] | None:
         """Return the CloudNativePG cluster and the database that the source with this name holds, if any."""

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Never, Protocol, TypeVar
+from typing import Never, Protocol, TypeVar
 
 from drkit.common.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from drkit.vault.borg import BorgVault
 
 V = TypeVar("V")
 
@@ -94,8 +91,8 @@ class Vault(Protocol):
         """Return the name of a source's linked repository. It cannot be guessed without access to the vault."""
         ...
 
-    def linked(self, name: str) -> BorgVault:
-        """Return a linked repository: one beside the vault, for a single source that another machine writes to it.
+    def linked(self, name: str) -> Vault:
+        """Return a linked Borg repository: one beside the vault, for a single source that another machine writes.
 
         Its passphrase is derived from the vault's, and opens nothing else.
         """

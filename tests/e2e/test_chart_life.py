@@ -6,9 +6,11 @@ The owner's machine has no service. It only types commands, and is lost together
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -27,6 +29,7 @@ from drkit_lab.packages import ensure_helm
 from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.lab.photo_album import CLAIM, DESCRIBE_FILES, PhotoAlbum, StorageBoxLink
 from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
 from tests.support.runbooks import document
 from tests.support.waiting import until
@@ -37,6 +40,7 @@ CONFIG = ".config/drkit/drkit.yaml"
 JOBS = ("backup-cluster", "backup-databases", "verify-deep", "prune")
 DRILLS = ("worker-down", "worker-with-primary-down", "control-plane-down")
 MAX_IDLE_BYTES = 150e6
+PHOTOS_BYTES = 300_000_000
 _PATCH = {
     "apiVersion": "apps/v1",
     "kind": "Deployment",
@@ -49,7 +53,8 @@ _JOB_SECONDS = 900
 
 
 def test_life_in_the_cluster(world: World) -> None:
-    machine = install_from_the_readme(world)
+    machine, album = install_from_the_readme(world), PhotoAlbum(world)
+    album.deploy()
     turn_everything_on(world, machine)
     await_scheduled_jobs(world)
     await_drills(world, machine)
@@ -57,12 +62,18 @@ def test_life_in_the_cluster(world: World) -> None:
     read_status_with_only_a_kubeconfig(world, machine)
 
     world.write("before the disaster")
-    machine.type("drkit schedule once backup/cluster\ndrkit schedule once backup/databases")
+    album.add_photos(PHOTOS_BYTES)
+    files = album.run(DESCRIBE_FILES)
+    back_up_with_an_interruption(world, machine)
+    machine.type("drkit schedule once backup/databases")
+    assert restore_with_borg_alone(machine) == files
+    restore_a_photo_in_a_job(album, machine)
     key = machine.read("/media/OTHER_DRIVE/*")
     machine = restore_on_blank_machine(world, machine)
     machine.write("key", key)
     machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
     world.assert_nothing_is_lost()
+    assert album.run(DESCRIBE_FILES) == files
     continue_after_the_restore(world, machine)
     uninstall(world, machine)
 
@@ -88,7 +99,7 @@ def install_from_the_readme(world: World) -> AdminMachine:
 
 
 def turn_everything_on(world: World, machine: AdminMachine) -> None:
-    """Add WAL archiving, a patch and drills, and let the CronJobs become due."""
+    """Add WAL archiving, a volume, a patch and drills, and let the CronJobs become due."""
     for name in DRILLS:
         scenario = yaml.safe_load((bundled_dir() / f"{name}.yaml").read_text().replace(" on:", ' "on":'))
         scenario["faults"][0]["duration"] = 5
@@ -101,6 +112,7 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
     changes |= {("drills", key): value for key, value in drills.items()}
     changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
+    changes[("volumes",)] = [*read_config(machine)["volumes"], {"claim": CLAIM}]
     changes[("patches",)] = [_PATCH]
     changes[("health",)] = [{"url": f"http://docfast.{world.topology.zone}/health"}]
     changes[("schedule",)] = {"harden": "* * * * *", "prune": now, "verify_deep": now, "drills": now}
@@ -157,6 +169,39 @@ def read_status_with_only_a_kubeconfig(world: World, machine: AdminMachine) -> N
 
 
 _SCRAPE = """python3 -c 'import urllib.request as r; print(r.urlopen("http://127.0.0.1:9090/metrics").read())'"""
+
+
+def back_up_with_an_interruption(world: World, machine: AdminMachine) -> None:
+    """Kill drkit's pod when nine tenths of the photos have arrived. Kubernetes starts another, which sends the rest."""
+    link = StorageBoxLink(world)
+    start = link.received_bytes()
+    with ThreadPoolExecutor() as pool:
+        backup = pool.submit(machine.type, "drkit schedule once backup/cluster")
+        with link.frozen_at(start + PHOTOS_BYTES * 9 // 10):
+            assert link.received_bytes() - start < PHOTOS_BYTES
+            world.kubectl("-n", "drkit", "delete", "pod", _selecting("backup-cluster"), "--force")
+        backup.result()
+    assert link.received_bytes() - start < 1.1 * PHOTOS_BYTES
+    point = json.loads(machine.type("drkit points show latest --json"))
+    volumes = [source["details"] for source in point["sources"] if source["kind"] == "volumes"]
+    assert sorted(volume["node"] for volume in volumes) == ["agent-1", "agent-2"]
+    assert [volume["warnings"] for volume in volumes] == [[], []]  # a slower route than Job and volume key has one
+
+
+def restore_with_borg_alone(machine: AdminMachine) -> str:
+    """Run the guide's commands with the owner's SSH key, and describe the files."""
+    guide = next(block.text for block in document("docs/guides/volumes.md").blocks if "borg extract" in block.text)
+    vault = read_config(machine)["vaults"]["cluster"]["url"]
+    guide = re.sub(r"(?m)^VAULT=.*", f"VAULT={vault}", guide).replace("docfast/uploads", CLAIM)
+    machine.write("by-hand", f"{guide}\nexec >~/files\n{DESCRIBE_FILES}".encode())
+    machine.type("sudo cp -r .ssh /root; mkdir photos; cd photos; sudo HOME=$HOME bash -e ~/by-hand")
+    return machine.read("~/files").decode()
+
+
+def restore_a_photo_in_a_job(album: PhotoAlbum, machine: AdminMachine) -> None:
+    before = album.run("sha256sum photo-aa; rm photo-aa")
+    assert "warning" not in machine.type(f"drkit restore --only volumes/{CLAIM} --path photo-aa --to here")
+    assert album.run("sha256sum photo-aa") == before
 
 
 def continue_after_the_restore(world: World, machine: AdminMachine) -> None:

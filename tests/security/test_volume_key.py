@@ -100,7 +100,7 @@ def test_wrong_line_of_the_volume_key_fails_the_check(setup: Setup, options: str
     assert VOLUME_OPTIONS in finding.hint
 
 
-def test_older_setup_is_told_both_lines(setup: Setup) -> None:
+def test_older_setup_gets_both_lines_as_hints(setup: Setup) -> None:
     update_config(setup.file, {VOLUME_KEY: None})
     paths, old = (
         "--restrict-to-path k3s/cluster --restrict-to-path k3s/cluster-volumes",

@@ -47,7 +47,7 @@ while size:
     size -= os.write(bundle, os.read(0, size) or sys.exit("drkit has disconnected"))
 sys.path.insert(0, f"/proc/self/fd/{bundle}")
 sys.modules["pytest"] = None
-from drkit.sources.volumes.agent.main import main
+from drkit.sources.volumes.agent.entry_point import main
 gc.freeze()
 gc.enable()
 main()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -78,6 +78,11 @@ class Volumes(SourceKind[VolumeDetails]):
 
         checks = {self.name: check_volumes, "Borg for volumes": check_borg} if config.volumes else {}
         return [CheckSpec(name, partial(check, config, api)) for name, check in checks.items()]
+
+    def install_programs(self, config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterable[str]:
+        from drkit.sources.volumes.volume_checks import offer_borg
+
+        return offer_borg(config, api, ask) if config.volumes else ()
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         if self.details.of(call.entry).has_postgres:

@@ -55,7 +55,7 @@ class NodeAgent:
     """The agent for one volume.
 
     Attributes:
-        warn: is told when the work takes a slower route than the configured one.
+        warn: is called when the work takes a slower route than the configured one.
         writable: whether the task changes the volume.
         is_new_node: whether a restore has just built the node. Then drkit installs Borg there, and fills the volume
             even if the node cannot keep root from following symlinks.
@@ -92,7 +92,7 @@ class NodeAgent:
     @contextmanager
     def _open_host(self) -> Iterator[AgentHost]:
         with ExitStack() as stack:
-            host = self._start_job(stack) if self.config.volume_job_image else None
+            host = self._start_job(stack) if volume_job.uses_jobs(self.api, self.config) else None
             yield host or self._over_ssh()
 
     def _start_job(self, stack: ExitStack) -> AgentHost | None:
@@ -112,7 +112,7 @@ class NodeAgent:
         node, path = self.directory.node, self.directory.path
         is_local = isinstance(node, LocalNode)
         if self.is_new_node and not is_local:
-            _install_borg(node)
+            install_borg(node)
         confine = ["unshare", "--mount", "sh", "-c", _NO_SYMLINKS_SCRIPT, "sh", path] if self.writable else []
         if self.is_new_node and node.run([*confine, "true"], deadline=_PROBE_SECONDS).status != 0:
             confine = []
@@ -129,17 +129,27 @@ def _python_of_borg(node: Node) -> Sequence[str]:
     return [sys.executable] if isinstance(node, LocalNode) else ["sh", "-c", _PYTHON_OF_BORG, "sh"]
 
 
-def _install_borg(node: Node) -> None:
+def install_borg(node: Node) -> None:
+    """Install Borg's package on a node that has apt and no Borg, or raise ``SourceFailed``."""
     with watchdog.own_deadline():
         result = node.run(["sh", "-c", _INSTALL_SCRIPT], deadline=_INSTALL_SECONDS)
     if result.status != 0:
         raise SourceFailed(f"cannot install Borg on {node.name}: {process.tail(result.stderr)}", INSTALL_HINT)
 
 
+def has_borg(node: Node) -> bool:
+    """Return whether the agent can use the node's Borg."""
+    return bool(_borg_version(node))
+
+
 def require_borg(node: Node) -> str:
     """Return the version of the node's Borg, or raise ``SourceFailed`` if the agent cannot use it."""
+    if version := _borg_version(node):
+        return version
+    raise SourceFailed(f"{node.name} has a volume, but no package of Borg 1.2 or 1.4", INSTALL_HINT)
+
+
+def _borg_version(node: Node) -> str:
     argv = [*_python_of_borg(node), "-I", "-c", "import borg; print(borg.__version__)"]
     version = re.match(r"1\.[24]\.\d+", node.run(argv, deadline=_PROBE_SECONDS).stdout.decode(errors="replace"))
-    if version is None:
-        raise SourceFailed(f"{node.name} has a volume, but no package of Borg 1.2 or 1.4", INSTALL_HINT)
-    return version[0]
+    return version[0] if version else ""

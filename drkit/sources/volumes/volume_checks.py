@@ -1,16 +1,19 @@
-"""What ``drkit check`` tests for volumes."""
+"""What ``drkit check`` tests for volumes, and what ``drkit init`` installs for them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
 from drkit.cluster.kube.api import KubeClient, list_items, rbac_hint
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
+from drkit.cluster.nodes.node import Node
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
-from drkit.sources.volumes.node_agent import require_borg
+from drkit.sources.volumes.node_agent import has_borg, install_borg, require_borg
 from drkit.sources.volumes.volume_claims import CLAIMS, ClaimAccess, select_claims
+from drkit.sources.volumes.volume_job import uses_jobs
 from drkit.sources.volumes.volume_source import claim_sources
 
 
@@ -28,14 +31,29 @@ def check_volumes(config: Config, api: KubeClient) -> str:
 
 def check_borg(config: Config, api: KubeClient) -> str:
     """Check that each node with a selected volume can run Borg, from drkit's image or from its own package."""
-    if config.volume_job_image:
+    if uses_jobs(api, config):
         return f"in Jobs with the image {config.volume_job_image}"
+    versions = (f"{node.name} has {require_borg(node)}" for node in _nodes_with_volumes(config, api))
+    return ", ".join(versions) or "no node has a selected volume yet"
+
+
+def offer_borg(config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterator[str]:
+    """Install Borg where a volume needs the node's own package, if the user agrees, and yield what was done."""
+    nodes = [] if uses_jobs(api, config) else _nodes_with_volumes(config, api)
+    missing = [node for node in nodes if not has_borg(node)]
+    names = ", ".join(node.name for node in missing)
+    if missing and ask(f"Volumes are read by Borg on their nodes. Install the package borgbackup on {names}?"):
+        for node in missing:
+            install_borg(node)
+            yield f"installed: Borg {require_borg(node)} on {node.name}"
+
+
+def _nodes_with_volumes(config: Config, api: KubeClient) -> list[Node]:
     sources = claim_sources(config.volumes, api, lambda _: None)
     names = {ClaimAccess(api, source.claim, source.node).node_name() for source in sources}
     # A volume that no pod mounts may be mounted on any node.
     machines = [machine for machine in cluster_machines(config.cluster, api) if names & {"", machine.name}]
-    versions = (f"{machine.name} has {require_borg(connect_machine(config.cluster, machine))}" for machine in machines)
-    return ", ".join(versions) or "no node has a selected volume yet"
+    return [connect_machine(config.cluster, machine) for machine in machines]
 
 
 def _describe_claim(access: ClaimAccess) -> str:

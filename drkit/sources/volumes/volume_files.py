@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 from drkit.common.errors import NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.progress import Task
@@ -127,7 +127,7 @@ def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
     """Yield the repository of a volume's backup. If it fails, the caller can try the copy in another vault."""
     with attribute_errors_to(source):
         try:
-            yield vault.linked(linked_archive(source).repository)
+            yield cast("BorgVault", vault.linked(linked_archive(source).repository))
         except NoRepository as error:
             raise VerificationFailed(
                 f"the repository of {source.name} is missing\n{error.message}", DAMAGE_HINT

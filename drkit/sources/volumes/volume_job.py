@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, PodProcess, list_items
+from drkit.cluster.kube.api import KubeClient, Object, PodProcess, get_if_exists, list_items
+from drkit.cluster.kube.restorable import VOLUME_JOB_LABELS
 from drkit.common import process, watchdog
 from drkit.common.config.model import Config
 from drkit.common.errors import KubeRefused, SourceFailed
@@ -22,7 +23,6 @@ from drkit.common.waiting import NotReady, wait_for
 
 VOLUME_PATH, CACHE_PATH = "/volume", "/cache"
 _CONTAINER = "agent"
-_LABELS = {**DRKIT_LABELS, "app.kubernetes.io/component": "volume"}
 _START_SECONDS = 300.0
 _IN_USE = "/tmp/in-use"  # noqa: S108 - in the container
 _WAIT_SCRIPT = f"sleep 120; until flock --nonblock {_IN_USE} true; do flock {_IN_USE} true; sleep 60; done"
@@ -61,6 +61,13 @@ class RunningJob:
         return self.api.execute(self.namespace, self.pod, _CONTAINER, [*argv, "python3", *arguments], stdin=True)
 
 
+def uses_jobs(api: KubeClient, config: Config) -> bool:
+    """Return whether volumes are read in Jobs. With the chart, that begins when Helm has created their namespace."""
+    if config.kubernetes:
+        return get_if_exists(api, f"/api/v1/namespaces/{config.volume_job_namespace}") is not None
+    return config.volume_image is not None
+
+
 @contextmanager
 def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator[RunningJob]:
     """Yield a Job whose pod runs, and delete it afterwards. After an error, it stays until its agent has cleaned up.
@@ -96,7 +103,7 @@ def _create(api: KubeClient, config: Config, jobs: str, job: Object) -> None:
     except KubeRefused as error:
         if error.status == HTTPStatus.CONFLICT:  # from a retry of this request
             return
-        if error.status != HTTPStatus.NOT_FOUND or config.kubernetes:  # Helm must own its namespace
+        if error.status != HTTPStatus.NOT_FOUND:
             raise
         name, labels = config.volume_job_namespace, {"pod-security.kubernetes.io/enforce": "privileged"}
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
@@ -164,10 +171,10 @@ def build_job(config: Config, mounts: VolumeMounts) -> Object:
             {"name": "tmp", "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}},
         ],
     }
-    template = {"metadata": {"labels": _LABELS}, "spec": pod}
+    template = {"metadata": {"labels": VOLUME_JOB_LABELS}, "spec": pod}
     return {
         "apiVersion": "batch/v1",
         "kind": "Job",
-        "metadata": {"name": f"volume-{secrets.token_hex(5)}", "labels": _LABELS},
+        "metadata": {"name": f"volume-{secrets.token_hex(5)}", "labels": VOLUME_JOB_LABELS},
         "spec": {"backoffLimit": 0, "ttlSecondsAfterFinished": 0, "template": template},
     }

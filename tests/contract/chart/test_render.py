@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -194,25 +193,6 @@ def test_installation_requires_the_secret_that_records_an_export(tmp_path: Path)
         metadata = {"name": "drkit-service", "namespace": "drkit"}
         api.add(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {ESCROW_KEY: "e30="}})
         assert "records no export" not in run_helm(*arguments, values=REQUIRED).stderr
-
-
-@pytest.mark.parametrize(("release", "is_rendered"), [(None, False), ("other", False), ("drkit", True)])
-def test_namespace_of_the_volume_jobs_is_left_out_if_helm_cannot_own_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str | None, *, is_rendered: bool
-) -> None:
-    """A backup creates it without Helm's annotations; a restore brings it back with them."""
-    # The test's API cannot validate the objects, so a copy of the chart prints them as an error before that.
-    copy = shutil.copytree(CHART, tmp_path / "chart")
-    (copy / "templates/print.yaml").write_text('{{ include "drkit/templates/volume-jobs.yaml" . | fail }}')
-    monkeypatch.setattr("tests.support.chart.CHART", copy)
-    owned = {"annotations": {"meta.helm.sh/release-name": release}} if release else {}
-    with memory_api() as api:
-        api.add(NAMESPACES, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "drkit-volumes", **owned}})
-        access = f"--kubeconfig={kubeconfig(tmp_path, api.url)}"
-        values = {**REQUIRED, "volumes": [{"claim": "blog/files"}]}
-        result = run_helm("template", "drkit", "--dry-run=server", "-n=drkit", access, values=values)
-    assert "drkit:volume-jobs" in result.stderr
-    assert ("kind: Namespace" in result.stderr) is is_rendered
 
 
 def test_no_secret_is_rendered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,10 +6,11 @@ import json
 import re
 import subprocess
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from string import Template
 from typing import Any
 
 import hcloud
@@ -31,31 +32,28 @@ from tests.support.terminal import Answers
 from tests.support.waiting import until
 
 _SECONDS = 180
-_WIKI = """
-apiVersion: v1
-kind: Namespace
-metadata: {name: wiki}
----
+_APPLICATION = """
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {name: pages, namespace: wiki}
+metadata: {name: $claim}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: wiki, namespace: wiki}
+metadata: {name: $name}
 spec:
-  selector: {matchLabels: {app: wiki}}
+  selector: {matchLabels: {app: $name}}
   template:
-    metadata: {labels: {app: wiki}}
+    metadata: {labels: {app: $name}}
     spec:
       terminationGracePeriodSeconds: 1
-      volumes: [{name: pages, persistentVolumeClaim: {claimName: pages}}]
+      nodeSelector: $nodes
+      volumes: [{name: files, persistentVolumeClaim: {claimName: $claim}}]
       containers:
-        - name: wiki
-          image: IMAGE
-          workingDir: /pages
-          volumeMounts: [{name: pages, mountPath: /pages}]
+        - name: $name
+          image: "$image"
+          workingDir: /$claim
+          volumeMounts: [{name: files, mountPath: /$claim}]
           command: [sh, -c, "ls uploads >/tmp/seen-at-start; exec sleep infinity"]
 """
 
@@ -129,9 +127,11 @@ class World:
         argv = ["docker", "exec", "-i", docker_name(self.lab["name"], name), "k3s", "kubectl", *words]
         return subprocess.check_output(argv, input=stdin, text=True)
 
-    def deploy_wiki(self) -> None:
+    def deploy_application(self, name: str, claim: str, nodes: Mapping[str, str]) -> None:
+        """Create a Deployment with a volume in the namespace ``wiki``, on the nodes with these labels."""
         image = self.kubectl("-n", "docfast", "get", "deployment/docfast", "-o", "jsonpath={..image}").split()[0]
-        self.kubectl("create", "-f", "-", stdin=_WIKI.replace("IMAGE", json.dumps(image)))
+        objects = Template(_APPLICATION).substitute(name=name, claim=claim, image=image, nodes=json.dumps(nodes))
+        self.kubectl("-n", "wiki", "create", "-f", "-", stdin=objects)
 
     def in_wiki(self, script: str) -> str:
         self.kubectl("-n", "wiki", "rollout", "status", "deployment/wiki", f"--timeout={_SECONDS}s")
@@ -169,7 +169,8 @@ def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], st
         with serve_api(backend, uuid.uuid4().hex, gateway) as api, sink(gateway) as inbox:
             import_lab(api.project, engine, topology, {})
             world = World(engine, lab, topology, api, inbox, image)
-            world.deploy_wiki()
+            world.kubectl("create", "namespace", "wiki")
+            world.deploy_application("wiki", "pages", {})
             world.write("a picture", "a.png")
             yield world
     finally:

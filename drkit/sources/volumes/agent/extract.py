@@ -31,7 +31,7 @@ _CONTINUED_BYTES = 8 * 1024**2
 """A smaller file that is incomplete is downloaded again."""
 
 
-class Extraction:
+class VolumeExtraction:
     """Makes the working directory equal to the selected items of an archive.
 
     Args:
@@ -184,7 +184,7 @@ class Extraction:
 def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Message:
     """Fill a volume that is empty, or that an interrupted attempt has begun to fill."""
     with repository.open() as opened:
-        extraction = Extraction(opened.archive(archive, archive_id))
+        extraction = VolumeExtraction(opened.archive(archive, archive_id))
         extraction.run()
     return {"files": extraction.files, "problems": extraction.describe_problems()}
 
@@ -215,7 +215,7 @@ def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths
         return is_requested(item.path)
 
     with repository.open() as opened:
-        extraction = Extraction(opened.archive(archive, archive_id), select)
+        extraction = VolumeExtraction(opened.archive(archive, archive_id), select)
         extraction.run()
     return {"files": extraction.files, "problems": extraction.describe_problems()}
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from drkit.sources.volumes.agent.extract import Extraction, flush, has_files, parents, remove
+from drkit.sources.volumes.agent.extract import VolumeExtraction, flush, has_files, parents, remove
 from drkit.sources.volumes.agent.protocol import TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeArchive, borg_error_name
 from drkit.sources.volumes.agent.scan import STAGING, find
@@ -46,18 +46,18 @@ def open_staging() -> Iterator[Staging]:
 class Staging:
     """The locked staging directory."""
 
-    def fill(self, archive: VolumeArchive, names: Sequence[str]) -> Extraction:
+    def fill(self, archive: VolumeArchive, names: Sequence[str]) -> VolumeExtraction:
         """Extract and verify entries.
 
         Raises:
-            TaskFailed: see ``Extraction.run``; or the volume cannot store their metadata.
+            TaskFailed: see ``VolumeExtraction.run``; or the volume cannot store their metadata.
         """
         wanted = {".", *names}
         wanted |= {
             parent for name in names if (name.rpartition("/")[0] or ".") not in wanted for parent in parents(name)
         }
         with _working_directory(_FILES):
-            extraction = Extraction(archive, lambda item: item.path in wanted)
+            extraction = VolumeExtraction(archive, lambda item: item.path in wanted)
             extraction.run()
         if extraction.inexact:
             raise TaskFailed(
