@@ -180,9 +180,9 @@ def back_up_with_an_interruption(world: World, machine: AdminMachine) -> None:
         with link.frozen_at(start + PHOTOS_BYTES * 9 // 10):
             assert link.received_bytes() - start < PHOTOS_BYTES
             world.kubectl("-n", "drkit", "delete", "pod", _selecting("backup-cluster"), "--force")
-        backup.result()
+        (point_id,) = re.findall(r"recovery point ([\w-]+)", backup.result())
     assert link.received_bytes() - start < 1.1 * PHOTOS_BYTES
-    point = json.loads(machine.type("drkit points show latest --json"))
+    point = json.loads(machine.type(f"drkit points show {point_id} --json"))
     volumes = [source["details"] for source in point["sources"] if source["kind"] == "volumes"]
     assert sorted(volume["node"] for volume in volumes) == ["agent-1", "agent-2"]
     assert [volume["warnings"] for volume in volumes] == [[], []]  # a slower route than Job and volume key has one

@@ -19,7 +19,8 @@ truncate -s 100M holes; printf end >>holes; mkdir -m 1777 shared; ln -s /nowhere
 python3 -c 'import os; os.setxattr("holes", "user.rating", b"5")'
 """
 DESCRIBE_FILES = r"""
-find . -printf '%p %y %m %U:%G %n %T@ %l\n' | sort; find . -type f -exec sha256sum {} + | sort
+stat -c '%a %u:%g' .; find . -mindepth 1 -printf '%p %y %m %U:%G %n %T@ %l\n' | sort
+find . -type f -exec sha256sum {} + | sort
 python3 -c 'import os; print(os.getxattr("holes", "user.rating"), os.stat("holes").st_blocks < 20000)'
 """
 """Prints the content and the metadata of the album in the working directory."""
