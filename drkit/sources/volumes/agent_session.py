@@ -159,12 +159,14 @@ class _Session:
             if isinstance(frame, dict) and "error" in frame:
                 raise self._translate(frame["error"])
             self._handle(frame)
+        reason = ""
         try:
             self._running.finish()
         except errors.SourceFailed as error:
-            if not (error.transient and self._has_started):
+            if not self._has_started:
                 raise
-        raise errors.SourceInterrupted(f"lost the connection to {self._host}", "run it again to continue")
+            reason = f": {error.message}"  # the agent reports its own errors, so it was killed or cut off
+        raise errors.SourceInterrupted(f"lost the connection to {self._host}{reason}", "run it again to continue")
 
     def close(self) -> None:
         self._route.disconnect()

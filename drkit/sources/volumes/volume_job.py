@@ -24,8 +24,17 @@ from drkit.common.waiting import NotReady, wait_for
 VOLUME_PATH, CACHE_PATH = "/volume", "/cache"
 _CONTAINER = "agent"
 _START_SECONDS = 300.0
-_IN_USE = "/tmp/in-use"  # noqa: S108 - in the container
-_WAIT_SCRIPT = f"sleep 120; until flock --nonblock {_IN_USE} true; do flock {_IN_USE} true; sleep 60; done"
+_AGENTS = "/tmp/agents"  # noqa: S108 - in the container
+"""Each agent locks this file while it runs, and adds its pid."""
+_START_SCRIPT = f"""
+exec 9>>{_AGENTS}; flock --shared 9; echo $$ >&9
+exec nice -n 10 ionice -t -c 2 -n 7 python3 "$@"
+"""
+# The kubelet signals only this script when it evicts the pod, but the agent has to write its checkpoint.
+_WAIT_SCRIPT = f"""
+trap 'kill $(tail -n 1 {_AGENTS}); flock {_AGENTS} true; exit' TERM
+sleep 120; until flock --nonblock {_AGENTS} true; do flock {_AGENTS} true; sleep 60; done
+"""
 _HOPELESS = frozenset({"ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"})
 _TO_READ = ("DAC_OVERRIDE", "FOWNER")
 """The second keeps access times as they are."""
@@ -57,8 +66,8 @@ class RunningJob:
     pod: str
 
     def start_python(self, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
-        argv = ["flock", "--shared", _IN_USE, "nice", "-n", "10", "ionice", "-t", "-c", "2", "-n", "7"]
-        return self.api.execute(self.namespace, self.pod, _CONTAINER, [*argv, "python3", *arguments], stdin=True)
+        argv = ["sh", "-c", _START_SCRIPT, "sh", *arguments]
+        return self.api.execute(self.namespace, self.pod, _CONTAINER, argv, stdin=True)
 
 
 def uses_jobs(api: KubeClient, config: Config) -> bool:

@@ -1,8 +1,10 @@
 """The cost of a backup follows the change. A long transfer continues after a cut, and blocks nothing."""
 
 import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +82,24 @@ def test_backup_and_restore_continue_after_a_cut(direct: VolumeSite, proxy: Cutt
         restore()
         assert proxy.forwarded < 30 * MB
         assert contents(direct.root) == before
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["evicted", "out of memory"])
+def test_backup_outlives_its_agent(direct: VolumeSite, proxy: CuttingProxy, number: signal.Signals) -> None:
+    direct.back_up()
+    fill(direct.root, 4, 10 * MB)
+
+    def signal_the_agent() -> None:
+        proxy.on_limit = None
+        for link in Path("/proc").glob("[0-9]*/cwd"):
+            with suppress(OSError):
+                if link.readlink() == direct.root and b"memfd_create" in link.with_name("cmdline").read_bytes():
+                    os.kill(int(link.parent.name), number)
+
+    proxy.on_limit = signal_the_agent
+    proxy.cut_after(20 * MB)
+    assert direct.back_up().details["files"] == 4
+    assert proxy.on_limit is None
 
 
 def test_long_transfer_blocks_neither_a_restore_nor_other_sources(

@@ -16,6 +16,7 @@ from contextlib import suppress
 
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, encode_frame, read_frames
 
+STOPPED = "Borg was stopped by a signal"
 _REQUEST_IDENTITIES, _IDENTITIES, _SIGN_REQUEST, _SIGNATURE, _FAILURE = 11, 12, 13, 14, 5
 """Message numbers of the SSH agent protocol (draft-miller-ssh-agent)."""
 _CLEANUP_SECONDS = 55

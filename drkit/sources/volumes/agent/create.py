@@ -18,7 +18,7 @@ from borg.archive import FilesystemObjectProcessors
 from borg.chunker import get_chunker
 from borg.helpers import sig_int
 
-from drkit.sources.volumes.agent.controller import begin_stopping
+from drkit.sources.volumes.agent.controller import STOPPED, begin_stopping
 from drkit.sources.volumes.agent.protocol import Message, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeRepository
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Listing, Walk, find
@@ -146,7 +146,9 @@ class _Creation:
         self._repository.provide_passphrase()
         with sig_int, _checkpoint_on_sigterm():
             borg.run(borg.parse_args(argv))
-        if getattr(self.archive, "id", None) is None or sig_int:
+        if sig_int:
+            raise SystemExit(STOPPED)
+        if getattr(self.archive, "id", None) is None:
             raise TaskFailed("SourceFailed", "Borg stored no archive")
 
     def _new_processors(self, **arguments: Any) -> Any:

@@ -14,7 +14,7 @@ from pkgutil import resolve_name
 from borg.helpers import Error
 from borg.logger import setup_logging
 
-from drkit.sources.volumes.agent.controller import Controller, begin_stopping
+from drkit.sources.volumes.agent.controller import STOPPED, Controller, begin_stopping
 from drkit.sources.volumes.agent.protocol import Message, RepositoryAccess, TaskFailed
 from drkit.sources.volumes.agent.repository import VolumeRepository, borg_error_name
 
@@ -84,7 +84,7 @@ def _run_task(request: Message, controller: Controller) -> Message:
 
 def _stop(*_: object) -> None:
     begin_stopping()
-    raise SystemExit("stopped by a signal")
+    raise SystemExit(STOPPED)
 
 
 def _describe(error: BaseException) -> Message:
@@ -95,5 +95,7 @@ def _describe(error: BaseException) -> Message:
         return {"status": _BORG_STATUSES.get(name, status), "message": f"{sys.stderr}\n{reason}"}
     if isinstance(error, SystemExit) and isinstance(error.code, int):  # a refusal of the guard
         return {"status": error.code, "message": str(sys.stderr)}
+    if isinstance(error, SystemExit):
+        return {"name": "SourceInterrupted", "message": str(error)}
     place = traceback.extract_tb(error.__traceback__)[-1]
     return {"name": "SourceFailed", "message": f"{name} in {place.name}: {error}"}
