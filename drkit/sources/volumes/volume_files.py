@@ -7,6 +7,7 @@ import re
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice, product
 from pathlib import Path
 from typing import NamedTuple, TypeVar, cast
 
@@ -23,7 +24,8 @@ from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 from drkit.vault.vault import Vault
 
 R = TypeVar("R", bound=Value)
-_ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt])")
+_ESCAPE = re.compile(r"(\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt]))")
+_MAX_MIXED_SPELLINGS = 100
 
 
 class VolumeFile(NamedTuple):
@@ -135,19 +137,22 @@ def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
 
 
 def spellings(paths: Iterable[str]) -> list[str]:
-    """Return each path as it is, and the names that ``printable_name`` shows in this way.
+    """Return the names that ``printable_name`` shows as one of the paths.
 
-    It shows both the invalid byte 0xa0 and the no-break space as the same escape.
+    An escape stands for a character, for an invalid byte, or for itself. Of a path with many escapes, this returns
+    the three names in which all are of one kind, and some of the mixed ones.
     """
-
-    def as_character(match: re.Match[str]) -> str:
-        return match[0].encode().decode("unicode_escape")
-
-    def as_byte(match: re.Match[str]) -> str:
-        return os.fsdecode(bytes.fromhex(match[1][1:])) if match[1].startswith("x") else as_character(match)
-
-    names = (name for path in paths for name in (path, _ESCAPE.sub(as_character, path), _ESCAPE.sub(as_byte, path)))
+    names: list[str] = []
+    for path in paths:
+        pieces = [_readings(piece) if _ESCAPE.fullmatch(piece) else (piece,) * 3 for piece in _ESCAPE.split(path)]
+        mixed = islice(product(*map(dict.fromkeys, pieces)), _MAX_MIXED_SPELLINGS)
+        names += map("".join, (*zip(*pieces, strict=True), *mixed))
     return list(dict.fromkeys(names))
+
+
+def _readings(escape: str) -> tuple[str, str, str]:
+    character = escape.encode().decode("unicode_escape")
+    return escape, character, os.fsdecode(bytes.fromhex(escape[2:])) if escape[1] == "x" else character
 
 
 def is_within(name: str, paths: Iterable[str]) -> bool:

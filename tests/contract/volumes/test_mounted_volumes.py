@@ -130,7 +130,7 @@ def test_unmounted_volume_needs_only_the_shipped_role(site: VolumeSite, node: Ku
     with ClaimAccess(connect(node.cluster.api.access), NAME, lambda _: node).open():
         (leftover,) = node.pods
     node.pods.append(leftover)  # as after a killed backup
-    assert site.back_up().details["files"] == 5
+    assert site.back_up().details["files"] == 6
     assert not node.pods
 
 
