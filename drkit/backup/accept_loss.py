@@ -3,7 +3,7 @@
 Each loss has a name, so that accepting one never accepts another:
 
 - ``rollback/VAULT``: the vault was restored from an older copy. Borg refuses it until then.
-- ``missing/POINT`` or ``missing/wal``: sealed archives were deleted or changed. Pruning stops until then.
+- ``missing/POINT``, ``missing/VOLUME``, ``missing/wal``: archives were deleted or changed. Pruning stops until then.
 - ``history/SERVER``: a server was replaced or went back in time. Restores ask which state to use until then.
 - ``shrinkage/POINT``: a source lost half of its content. Retention keeps the last point with the data until then.
 """
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from drkit.backup.accept_rollback import accept_rollback, is_rolled_back, list_sealed_points
+from drkit.backup.linked_repositories import find_missing_linked
 from drkit.backup.shrinkage import shrinkage_findings, unaccepted_losses
 from drkit.backup.survey_vaults import survey_vaults
 from drkit.common.clock import SystemClock
@@ -126,11 +127,17 @@ def _rollbacks(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
 
 def _missing(site: Site, reporter: Reporter) -> Iterator[_Loss]:
     consequence = "this lets the next prune make a deletion final"
-    missing = survey_vaults(site, reporter).missing
+    survey = survey_vaults(site, reporter)
+    missing = survey.missing
     for point in sorted({archive.point for archive in missing}):
         archives = [archive for archive in missing if archive.point == point]
         message = "; ".join(map(str, archives))
         yield _Loss(f"{MISSING}/{point}", message, consequence, partial(_accept_missing, site, archives, reporter))
+    linked = [item for name in site.vaults for item in find_missing_linked(site, name, survey.catalog.points, reporter)]
+    for source in sorted({source for source, _ in linked}):
+        archives = [archive for name, archive in linked if name == source]
+        message = "; ".join(f"vault {item.vault}: the archive {item.archive} {item.problem}" for item in archives)
+        yield _Loss(f"{MISSING}/{source}", message, consequence, partial(_accept_missing, site, archives, reporter))
     for continuous in continuous_archives(site, reporter):
         if damage := continuous.damage(SystemClock().now()):
             message = "; ".join(dict.fromkeys(damage.values()))

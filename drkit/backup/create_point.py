@@ -9,9 +9,9 @@ Linked sources are transferred first. If that takes long, the other sources get 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from threading import Lock
@@ -19,10 +19,11 @@ from threading import Lock
 from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
 from drkit.backup.descriptor_budget import make_room
+from drkit.backup.linked_repositories import unsealed_transfers
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.sealing import Seal, review_point
 from drkit.backup.store_sources import VaultWriter
-from drkit.backup.transfer_sources import start_transfers
+from drkit.backup.transfer_sources import Transfers, start_transfers
 from drkit.common import process
 from drkit.common.clock import Clock, format_timestamp
 from drkit.common.config.model import Config
@@ -31,6 +32,7 @@ from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
 from drkit.common.text_format import first_lines, shorten
+from drkit.steps.linked_source import LinkedSource
 from drkit.steps.source import Source
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry, UncoveredVolume
@@ -95,19 +97,27 @@ def create_point(
         }
         return _store_and_seal(site, by_vault, clock, reporter, uncovered, warnings, before_undo=before_undo)
 
-    with start_transfers(site, sources, clock, reporter) as transfers:
-        seconds = None if before_undo else FIRST_INTERIM_SECONDS
-        while not transfers.wait(seconds):
-            seconds = _NEXT_INTERIM_SECONDS
-            reporter.note("sealing a recovery point without the transfers that are still running")
-            try:
-                seal_point()
-            except Interrupted:
-                process.stop_all()
-                raise
-            except DrkitError as error:
-                reporter.warn(error.message_with_hint)
-    return seal_point()
+    with ExitStack() as stack:
+        if any(isinstance(source, LinkedSource) for source in sources):
+            stack.enter_context(unsealed_transfers(site))
+        with start_transfers(site, sources, clock, reporter) as transfers:
+            _seal_until_transferred(transfers, seal_point, None if before_undo else FIRST_INTERIM_SECONDS, reporter)
+        return seal_point()
+
+
+def _seal_until_transferred(
+    transfers: Transfers, seal_point: Callable[[], object], seconds: float | None, reporter: Reporter
+) -> None:
+    while not transfers.wait(seconds):
+        seconds = _NEXT_INTERIM_SECONDS
+        reporter.note("sealing a recovery point without the transfers that are still running")
+        try:
+            seal_point()
+        except Interrupted:
+            process.stop_all()
+            raise
+        except DrkitError as error:
+            reporter.warn(error.message_with_hint)
 
 
 def _store_and_seal(

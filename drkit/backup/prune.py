@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
-from drkit.backup.linked_repositories import prune_linked
+from drkit.backup.linked_repositories import prune_linked, require_linked_archives
 from drkit.backup.survey_vaults import VaultSurvey, damage_error, survey_vaults
 from drkit.common.clock import Clock
 from drkit.common.errors import PreflightFailed
@@ -61,6 +61,8 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
         expired = _expired_continuous(site, now, reporter, update_state=not plan)
         in_use = points_in_use(now - RESUME_PERIOD)
         results = {name: _apply_retention(site, name, points, in_use, now) for name in site.vaults}
+        for name, result in results.items():
+            require_linked_archives(site, name, (point for point in points if point.id in result.kept), reporter)
         if not plan:
             _snapshot_storage_boxes(site, survey, now, reporter)
             for name, archives in expired.items():
@@ -95,6 +97,8 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
             )
         if not point.summary.before_undo:
             _require_dispensable(point, regular_points(points), expected_sources(site.config))
+        for vault in site.vaults:
+            require_linked_archives(site, vault, (other for other in points if other.id != point_id), reporter)
         _snapshot_storage_boxes(site, survey, now, reporter)
         for vault in site.vaults:
             if vault in point.vaults or point.copies_in(vault):

@@ -10,7 +10,13 @@ from contextlib import contextmanager
 from functools import partial
 
 from drkit.backup import read_log
-from drkit.backup.linked_repositories import due_share, entries_by_repository, last_shares
+from drkit.backup.linked_repositories import (
+    due_share,
+    entries_by_repository,
+    is_accepted_loss,
+    last_shares,
+    suspect_repository,
+)
 from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.clock import Clock
@@ -257,8 +263,10 @@ class VerifyRun:
         return covered
 
     def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
-        """Read the share of a linked repository that is due. After damage, the same share is due again."""
+        """Read the share of a linked repository that is due. The loss of the newest backup cannot be accepted."""
         newest, now, log = entries[0], self._clock.now(), last_shares(self._config.cluster.name)
+        accepted = self._recorded[newest.vault].accepted
+        entries = [newest, *(entry for entry in entries[1:] if not is_accepted_loss(entry.linked, accepted))]
         share = due_share(log.read().get(repository), now, cycle, newest.size)
         subject = f"repository of {newest.name} in vault {newest.vault}"
         before = len(self.findings.problems)
@@ -266,7 +274,11 @@ class VerifyRun:
             self._collect_or_skip(subject) as messages,
             self._reporter.task(f"reading {share.share:.0%} of the {subject}") as task,
         ):
-            result = kind_of(newest).read_share(self._vaults[newest.vault], entries, share, task)
+            try:
+                result = kind_of(newest).read_share(self._vaults[newest.vault], entries, share, task)
+            except VerificationFailed:
+                suspect_repository(self._config.cluster.name, repository)
+                raise
             messages.extend(f"the archive {name} is missing or was replaced" for name in result.missing)
             log.write({**log.read(), repository: now})
         self._tolerated_problems += len(self.findings.problems) - before
@@ -279,7 +291,8 @@ class VerifyRun:
             messages.extend(self._descriptor_read_errors(point, [vault]))
             sources = open_descriptor(point, self._vaults, self._verifier).sources
         due = [source for source in sources if source.location in unread]
-        self._read_archives(point, due, lambda source: f"{source.name} of {point.id} in vault {vault}")
+        place = f"of {point.id} in vault {vault}"
+        self._read_archives(point, due, lambda source: f"{'record of ' if source.linked else ''}{source.name} {place}")
         if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect_vaults:
             self._store_verification(point, READ, point.copies_in(vault), point.vaults.keys() & {vault})
 
@@ -340,6 +353,8 @@ class VerifyRun:
                 self._intact[source.location] = False
                 if isinstance(error, VerificationFailed | NoSuchPoint):
                     read_log.update_read_log(self._config.cluster.name, point, source.vault, read_log.DAMAGED)
+                    if source.linked:
+                        suspect_repository(self._config.cluster.name, source.linked.repository)
             with self._collect_or_skip(label) if error.unreadable else self.findings.collect(label):
                 raise
         else:

@@ -77,7 +77,8 @@ def accept_loss(
 
     shrinkage/POINT: retention may remove the last recovery point that still has the data.
 
-    missing/POINT, missing/wal: archives were deleted or changed, and pruning may continue. Run it where drkit prunes.
+    missing/POINT, missing/volumes/NAMESPACE/CLAIM, missing/wal: archives were deleted or changed, and pruning may
+    continue. Run it where drkit prunes.
 
     history/SERVER: you replaced, upgraded or rolled back a PostgreSQL server, and restores may use its present data.
 

@@ -120,6 +120,14 @@ def exclusive_lock(
         yield
 
 
+@contextmanager
+def shared_lock(name: str) -> Iterator[None]:
+    """Hold the machine-wide lock ``name`` together with any number of processes. ``exclusive_lock`` waits for all."""
+    with (_ensure_private_dir(state_dir() / "locks") / f"{name}.lock").open("ab") as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        yield
+
+
 def lock_holder(name: str) -> str | None:
     """Describe the process that holds the lock ``name``, or return None if the lock is free."""
     try:

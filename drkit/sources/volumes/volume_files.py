@@ -90,7 +90,7 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
             f"{min(missing)} not found in {source.name}",
             f"list the files with drkit points files POINT {source.name}, or choose an earlier point",
         )
-    return sorted(files)
+    return sorted(set(files))  # the agent starts again after a compaction
 
 
 def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], directory: Path, task: Task) -> RestoredFiles:

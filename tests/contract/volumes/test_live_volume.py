@@ -149,3 +149,17 @@ def test_files_that_a_crash_has_replaced_stay_until_a_restore_succeeds(site: Vol
     site.merge(volumes="backup")
     assert notes(site) == ["backup"]
     assert not (site.root / ".drkit-restore").exists()
+
+
+def test_directories_get_their_owner_and_mode_back_on_request(site: VolumeSite) -> None:
+    inner = site.root / "outer/inner"
+    inner.mkdir(mode=0o750, parents=True)
+    site.back_up()
+    for directory in (inner, inner.parent):
+        os.chown(directory, 33, 33)
+        directory.chmod(0o700)
+    (site.root / ".drkit-restore").mkdir()  # left by a restore that was killed after its last rename
+    site.merge()
+    assert (inner.stat().st_uid, (site.root / ".drkit-restore").exists()) == (33, False)
+    site.merge("outer/inner", volumes="backup")
+    assert (inner.stat().st_uid, inner.stat().st_mode & 0o777, inner.parent.stat().st_uid) == (0, 0o750, 33)

@@ -108,6 +108,28 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     assert running.result().complete
 
 
+def test_restore_blocks_no_writer_and_survives_a_compaction(direct: VolumeSite, proxy: CuttingProxy) -> None:
+    fill(direct.root, 1, 30 * MB)
+    direct.back_up()
+    for name in ("moved by the compaction", "garbage"):
+        (direct.root / name).write_bytes(os.urandom(MB))
+    pruned = direct.back_up().linked
+    (direct.root / "garbage").unlink()
+    direct.back_up()
+    before = contents(direct.root)
+
+    def prune() -> None:
+        assert pruned
+        direct.repository.delete([pruned.archive])
+        direct.repository.compact()
+
+    direct.lose_files()
+    proxy.on_limit = prune
+    proxy.cut_after(MB, downstream=True)
+    direct.load()
+    assert (len(direct.repository.archives()), contents(direct.root)) == (2, before)
+
+
 def test_stall_ends_a_transfer(direct: VolumeSite, proxy: CuttingProxy) -> None:
     direct.back_up()
     fill(direct.root, 1, 20 * MB)

@@ -2,12 +2,15 @@
 
 import os
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from drkit.backup import linked_repositories
+from drkit.backup.accept_loss import accept_losses
 from drkit.backup.escrow.key_rotation import replace_passphrase
-from drkit.backup.linked_repositories import due_share, expired_archives
+from drkit.backup.linked_repositories import due_share, expired_archives, unsealed_transfers
 from drkit.backup.prune import prune
 from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
@@ -18,7 +21,7 @@ from drkit.steps.source_kind import RepositoryShare
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
 from tests.support.clocks import ManualClock
-from tests.support.volume_site import VolumeSite, contents, settle
+from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 
 NOW, DAY = datetime(2026, 3, 1, tzinfo=UTC), timedelta(days=1)
 
@@ -45,7 +48,10 @@ def test_prune_keeps_an_archive_until_its_last_point_is_removed(site: VolumeSite
     assert linked
     _, second = archives(site)
     assert linked.archive == second
-    prune(site.site, SystemClock(), PlainReporter())
+    with unsealed_transfers(site.site):
+        prune(site.site, SystemClock(), PlainReporter())
+    assert len(archives(site)) == 2, "a running backup may refer to either"
+    prune(site.site, ManualClock(datetime.now(UTC) + 7 * DAY), PlainReporter())
     assert (len(site.site.read_catalog().points), archives(site)) == (1, [second])
     assert not problems(site, deep=True)
 
@@ -62,7 +68,28 @@ def test_deleted_archive_is_reported_and_stops_compaction(site: VolumeSite) -> N
     assert f"the archive {newest.archive} is missing" in problems(site)
     with pytest.raises(VerificationFailed, match="no space was freed"):
         prune(site.site, SystemClock(), PlainReporter())
-    assert archives(site) == [first.archive]
+    assert (len(site.site.read_catalog().points), archives(site)) == (2, [first.archive])
+
+    accept_losses(site.site, [f"missing/{SOURCE}"], lambda _: None, PlainReporter())
+    assert problems(site), "a restore would still choose the lost archive"
+    site.back_up()
+    assert not problems(site)
+    prune(site.site, SystemClock(), PlainReporter())
+
+
+@pytest.mark.slow
+def test_lost_segment_is_damage_until_it_is_back(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    (site.root / "file").write_bytes(os.urandom(100_000))
+    site.back_up()
+    (site.root / "other").touch()
+    site.back_up()
+    segment = max(Path(site.repository.repository.url).glob("data/*/*"), key=lambda path: path.stat().st_size)
+    moved = segment.rename(site.directory / "segment")
+    assert "is damaged" in problems(site, "latest")
+    monkeypatch.setattr(linked_repositories, "_MIN_SHARE_BYTES", 0)
+    assert "is damaged" in problems(site), "the share of one day would miss it"
+    moved.rename(segment)
+    assert not problems(site)
 
 
 @pytest.mark.slow
@@ -93,6 +120,7 @@ def test_archives_of_a_running_backup_do_not_expire() -> None:
     old, needed, dropped, running = (new_point_id(NOW - days * DAY) for days in (9, 3, 2, 1))
     present = ["by hand", f"{old}.checkpoint", old, needed, dropped, f"{running}.checkpoint"]
     assert expired_archives(present, [needed], [dropped], NOW) == [f"{old}.checkpoint", old, dropped]
+    assert expired_archives(present, [dropped], [], NOW) == [f"{old}.checkpoint", old]
     assert expired_archives(present, [], [], NOW) == [f"{old}.checkpoint", old]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
@@ -112,7 +113,13 @@ def _exclusive_cache(directory: Path) -> Iterator[None]:
         for stale in directory.glob("*/lock.roster"):
             stale.unlink()
         os.environ["BORG_CACHE_DIR"] = str(directory)
-        yield
+        try:
+            yield
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            hint = "free space for Borg's cache in /var/cache/drkit, or for a vault that is on the same machine"
+            raise TaskFailed("SourceFailed", "a disk of the volume's node is full", hint) from error
 
 
 class _Creation:

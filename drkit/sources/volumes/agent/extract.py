@@ -23,6 +23,7 @@ from drkit.sources.volumes.agent.repository import (
     VolumeRepository,
     is_hard_link,
     may_have_links,
+    missing_file,
 )
 from drkit.sources.volumes.agent.scan import NEVER_BACKED_UP, Walk, find
 
@@ -142,6 +143,8 @@ class Extraction:
         try:
             self._archive.borg.extract_item(item, **options)
         except (BackupOSError, OSError) as error:
+            if missing_file(error):
+                raise
             if error.errno in _AFFECTS_ALL_FILES:
                 raise TaskFailed("SourceFailed", f"{error.strerror}: cannot write {item.path[:200]}") from error
             self.refused[item.path] = str(error.strerror)

@@ -16,7 +16,7 @@ from borg.logger import setup_logging
 
 from drkit.sources.volumes.agent.controller import Controller, begin_stopping
 from drkit.sources.volumes.agent.protocol import Message, RepositoryAccess, TaskFailed
-from drkit.sources.volumes.agent.repository import VolumeRepository, borg_error_name
+from drkit.sources.volumes.agent.repository import VolumeRepository, borg_error_name, missing_file
 
 _LOG_CHARACTERS = 16_000
 _BORG_STATUSES = {
@@ -79,7 +79,15 @@ def _run_task(request: Message, controller: Controller) -> Message:
     task = resolve_name(f"{__package__}.{request['task']}")
     with tempfile.TemporaryDirectory(prefix="drkit-") as scratch:
         repository = VolumeRepository(RepositoryAccess(**request["access"]), controller, Path(scratch))
-        return dict(task(repository, **request["arguments"]))
+        missing = {""}
+        while True:
+            try:
+                return dict(task(repository, **request["arguments"]))
+            except Exception as error:
+                if missing_file(error) in missing:
+                    raise
+                missing.add(missing_file(error))
+            repository.wait_for_compaction()
 
 
 def _stop(*_: object) -> None:
@@ -88,7 +96,7 @@ def _stop(*_: object) -> None:
 
 
 def _describe(error: BaseException) -> Message:
-    name = borg_error_name(error)
+    name = "ObjectNotFound" if missing_file(error) else borg_error_name(error)
     if isinstance(error, Error) or hasattr(error, "exception_class") or name in _BORG_STATUSES:
         reason = error.get_message() if hasattr(error, "get_message") else str(error)
         status = getattr(error, "exit_mcode", None) or 2

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from drkit.sources.volumes.agent import compare
 from drkit.sources.volumes.agent.extract import parents, selection
 from drkit.sources.volumes.agent.protocol import Message, TaskFailed, format_names
-from drkit.sources.volumes.agent.repository import VolumeArchive, VolumeRepository
-from drkit.sources.volumes.agent.scan import Walk, find
+from drkit.sources.volumes.agent.repository import Item, VolumeArchive, VolumeRepository
+from drkit.sources.volumes.agent.scan import STAGING, Walk, find
 from drkit.sources.volumes.agent.staging import open_staging
 
 _LOG_SUFFIXES = ("-wal", "-shm", "-journal")
@@ -30,12 +30,14 @@ class Sides:
     Attributes:
         backup: whether each entry is a directory.
         equal: the names that need no restore.
+        directories: those of the backup that exist with another owner, mode or attributes.
         logs: the database of each SQLite log on either side.
     """
 
     backup: dict[str, bool] = field(default_factory=dict)
     current: dict[str, os.stat_result] = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
+    directories: list[Item] = field(default_factory=list)
     logs: dict[str, str] = field(default_factory=dict)
 
 
@@ -64,11 +66,13 @@ def merge(
         if exact:
             stale += sorted(name for name in added if parents(name)[0] not in added)
         files, problems = 0, []
-        if writes or stale:
+        if writes or stale or find(STAGING):
             with open_staging() as staging:
                 extraction = staging.fill(stored, writes)
                 staging.publish([name for name in writes if name not in extraction.refused], stale, last=sides.logs)
             files, problems = extraction.files, extraction.describe_problems()
+        if prefer == "backup":
+            problems += _restore_directories(stored, sides.directories, paths)
     kept = sides.current.keys() - sides.equal - {*writes, *stale} - (added if exact else set())
     return {"files": files, "problems": problems, "kept": format_names(sorted(kept))}
 
@@ -84,6 +88,8 @@ def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sid
                 are_directories = sides.backup[item.path] and stat.S_ISDIR(status.st_mode)
                 if are_directories or compare.is_equal(archive.repository, item, chunks):
                     sides.equal.add(item.path)
+                if are_directories and not _has_permissions(item, status):
+                    sides.directories.append(item)
     sides.current |= {name: status for name in (*paths, *companions) if (status := find(name))}
     sides.current |= {name: status for path in paths for name, status in walk.below(path)}
     sides.current = {name: status for name, status in sides.current.items() if not stat.S_ISSOCK(status.st_mode)}
@@ -103,6 +109,30 @@ def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sid
                 sides.current.pop(name, None)
             sides.equal.add(name)
     return sides
+
+
+def _has_permissions(directory: Item, status: os.stat_result) -> bool:
+    directory.mtime = status.st_mtime_ns  # it follows the entries, of which some may be newer than the backup
+    return compare.has_metadata(directory, status)
+
+
+def _restore_directories(archive: VolumeArchive, directories: Sequence[Item], paths: Sequence[str]) -> list[str]:
+    """Restore the owners, modes and attributes of the directories at or below the paths, and return the problems."""
+    failed, requested = [], set(paths)
+    for item in directories:
+        if requested.isdisjoint((item.path, *parents(item.path))):
+            continue
+        item.get("xattrs", {}).pop(compare.HOST_LABEL, None)
+        handle = os.open(item.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            item.mtime = os.fstat(handle).st_mtime_ns
+            archive.borg.restore_attrs(item.path, item, fd=handle)
+            status = os.fstat(handle)
+        finally:
+            os.close(handle)
+        if (status.st_mode, status.st_uid, status.st_gid) != (item.mode, item.uid, item.gid):
+            failed.append(item.path)
+    return [f"restored without their owners or modes: {format_names(failed)}"] if failed else []
 
 
 def _read_head(name: str) -> bytes:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import stat
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,12 @@ from borg.repository import Repository
 
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import RepositoryAccess, TaskFailed
-from drkit.vault import guard
 
 Item = Any
 """Borg's record of a file: ``path``, ``mode``, ``uid``, ``gid``, ``mtime``, and ``chunks`` or ``source``."""
 Chunks = list[Any]
 """The ``id`` and ``size`` of each chunk of a file. The id is a keyed hash of its content."""
-_READ_LOCK_SECONDS = 1
+_REPOSITORY_FILE = re.compile(r"No such file.*/[0-9a-f]{32}/(data/\d+/\d+|index\.\d+)\b")
 
 
 class VolumeRepository:
@@ -60,30 +60,27 @@ class VolumeRepository:
 
     @contextmanager
     def open(self) -> Iterator[OpenRepository]:
-        """Open the repository for reading.
+        """Open the repository's last commit for reading, without a lock: a reader and a backup would block each other.
 
-        A backup holds the lock for hours, and a full disk has no room for one. Then this reads the last commit without
-        the lock, which is safe because a backup only appends.
+        A backup only appends. A compaction moves data, which ``missing_file`` recognizes.
         """
-        with ExitStack() as stack:
-            try:
-                repository = stack.enter_context(self._connect(lock=True))
-            except Exception as error:
-                if not (borg_error_name(error).startswith("Lock") or guard.is_unwritable(error)):
-                    raise
-                repository = stack.enter_context(self._connect(lock=False))
+        with self._connect(lock=False) as repository:
             self.provide_passphrase()
             manifest, key = Manifest.load(repository, (Manifest.Operation.READ,))
             if not key.logically_encrypted:
                 raise TaskFailed("VerificationFailed", "its repository was replaced by one that is not encrypted")
             yield OpenRepository(repository, manifest, key, self.controller)
 
+    def wait_for_compaction(self) -> None:
+        """Wait until no writer has the lock, for at most ``lock_wait``."""
+        with suppress(Exception), self._connect(lock=True):  # the next read reports what is wrong
+            pass
+
     def _connect(self, *, lock: bool) -> Any:
-        location = Location(self.access.url)
+        location, wait = Location(self.access.url), max(1, round(self.access.lock_wait))
         if location.proto != "ssh":
-            return Repository(location.path, lock_wait=_READ_LOCK_SECONDS, lock=lock)
-        options = ParsedOptions(debug_topics=[])
-        return remote.RemoteRepository(location, lock_wait=_READ_LOCK_SECONDS, lock=lock, args=options)
+            return Repository(location.path, lock_wait=wait, lock=lock)
+        return remote.RemoteRepository(location, lock_wait=wait, lock=lock, args=ParsedOptions(debug_topics=[]))
 
 
 class ParsedOptions(Namespace):
@@ -96,6 +93,12 @@ class ParsedOptions(Namespace):
 def borg_error_name(error: BaseException) -> str:
     """Return the class of an error, or of the server's error that it stands for."""
     return str(getattr(error, "exception_class", type(error).__name__))
+
+
+def missing_file(error: BaseException) -> str:
+    """Return the file of the repository that an error reports as missing, if any. It was compacted, or is lost."""
+    found = _REPOSITORY_FILE.search(str(getattr(error, "exception_full", error)))
+    return found[1] if found else ""
 
 
 class OpenRepository:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from drkit.sources.volumes.agent.extract import Extraction, flush, has_files, parents, remove
 from drkit.sources.volumes.agent.protocol import TaskFailed, format_names
-from drkit.sources.volumes.agent.repository import VolumeArchive, borg_error_name
+from drkit.sources.volumes.agent.repository import VolumeArchive, borg_error_name, missing_file
 from drkit.sources.volumes.agent.scan import STAGING, find
 
 _FILES = Path(STAGING, "files")
@@ -34,7 +34,7 @@ def open_staging() -> Iterator[Staging]:
         try:
             yield Staging()
         except Exception as error:
-            if borg_error_name(error).startswith("Connection"):
+            if borg_error_name(error).startswith("Connection") or missing_file(error):
                 raise
             remove(str(_FILES))
             with suppress(OSError):  # it may have the files that a crashed restore has replaced
