@@ -144,10 +144,12 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         return missing if attempt is None else missing.replace(result=attempt.status, error=attempt.error)
     newest, entry = usable[0]
     verified_at = next((at for point, _ in usable if (at := point.verification_times(RESTORED).get(name))), None)
+    # A linked source is read before its point is created, which may be days later.
+    read_at = min(newest.created, entry.started) if entry.linked and entry.started else newest.created
     return SourceStatus(
         source=name,
         point=newest.id,
-        age=round((now - newest.created).total_seconds()),
+        age=round((now - read_at).total_seconds()),
         verified_at=verified_at,
         kind=entry.kind,
         vault=vault,

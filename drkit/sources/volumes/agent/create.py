@@ -77,6 +77,7 @@ def _describe(before: Listing, after: Listing) -> Message:
         "written to while it was read": [] if after.digest == before.digest else sorted(after.changed),
         "moved while it was read, and may be missing": after.moved_since(before),
         "on another file system, and not backed up": after.mounts,
+        "in the volume's root, so nothing else is backed up": ["CACHEDIR.TAG"] if "." in after.caches else [],
         "nested too deeply to be restored": [f"{path[:60]}…" for path in after.too_long[:1]],
     }
     return {
