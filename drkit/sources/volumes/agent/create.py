@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
@@ -76,6 +77,7 @@ def _describe(before: Listing, after: Listing) -> Message:
         "written to while it was read": [] if after.digest == before.digest else sorted(after.changed),
         "moved while it was read, and may be missing": after.moved_since(before),
         "on another file system, and not backed up": after.mounts,
+        "in the volume's root, so nothing else is backed up": ["CACHEDIR.TAG"] if "." in after.caches else [],
         "nested too deeply to be restored": [f"{path[:60]}…" for path in after.too_long[:1]],
     }
     return {
@@ -112,7 +114,13 @@ def _exclusive_cache(directory: Path) -> Iterator[None]:
         for stale in directory.glob("*/lock.roster"):
             stale.unlink()
         os.environ["BORG_CACHE_DIR"] = str(directory)
-        yield
+        try:
+            yield
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            hint = "free space for Borg's cache in /var/cache/drkit, or for a vault that is on the same machine"
+            raise TaskFailed("SourceFailed", "a disk of the volume's node is full", hint) from error
 
 
 class _Creation:
