@@ -27,6 +27,7 @@ from bench import (
     manifest_export,
     point_in_time,
     probes,
+    volumes,
 )
 from bench.backup_tools import BORGMATIC_VERSION, ROOT, install_borgmatic, run
 from bench.figures import RESULTS, Figure, Results, describe_machine, print_table, save_report
@@ -34,7 +35,20 @@ from bench.testbed import SETTINGS, Testbed, borg, start_testbed
 from drkit import __version__
 from drkit.common.errors import DrkitError
 
-PARTS = ("help", "backup", "restore", "rpo", "idle", "points", "manifests", "apply", "cluster", "rebuild", "probes")
+PARTS = (
+    "help",
+    "backup",
+    "restore",
+    "rpo",
+    "idle",
+    "points",
+    "manifests",
+    "apply",
+    "volumes",
+    "cluster",
+    "rebuild",
+    "probes",
+)
 LAB_PARTS = ("cluster", "rebuild")
 """These start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
@@ -53,6 +67,8 @@ class Scale:
     help_runs: int
     objects: tuple[int, int]
     """Number of Kubernetes objects for the comparison, and for the memory measurement."""
+    volume_files: tuple[int, int]
+    """Number of files of 2 kB in one volume, and of photos of 2 MB in the other."""
     probe_seconds: float
     idle_timeout: float
     """Maximum seconds to wait for an idle machine before each run."""
@@ -70,6 +86,7 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
             archives=6,
             help_runs=1,
             objects=(500, 1000),
+            volume_files=(1000, 5),
             probe_seconds=3,
             kills=1,
             quick=True,
@@ -81,6 +98,7 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
         archives=500,
         help_runs=10,
         objects=(5_000, 20_000),
+        volume_files=(200_000, 1000),
         probe_seconds=15,
         kills=arguments.rounds or 20,
         idle_timeout=20 if idle_timeout is None else idle_timeout,
@@ -120,6 +138,7 @@ def _run_benchmarks(
         "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
         "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
+        "volumes": lambda: volumes.measure(testbed, results, scale.rounds, *scale.volume_files),
         "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds, baseline),
         "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
         "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
@@ -134,8 +153,9 @@ def _run_benchmarks(
     return failed
 
 
-def _versions(testbed: Testbed) -> dict[str, str]:
+def _versions(testbed: Testbed, results: Results) -> dict[str, str]:
     return {
+        **results.versions,
         "drkit": __version__,
         "borg": run([borg(), "--version"], testbed.environment("manual")).split()[-1],
         "borgmatic": BORGMATIC_VERSION,
@@ -149,7 +169,7 @@ def _build_report(
     return {
         "started": started.strftime("%Y-%m-%dT%H:%M:%SZ"),
         "ended": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
-        "machine": describe_machine(_versions(testbed)),
+        "machine": describe_machine(_versions(testbed, results)),
         "scale": {**vars(scale), "postgresql_settings": SETTINGS},
         "figures": [figure.as_json() for figure in figures],
         "background_cores": round(results.background_load(), 3),
@@ -182,6 +202,7 @@ def main() -> int:
             *listings.figures(results),
             *manifest_export.figures(results),
             *manifest_apply.figures(results),
+            *volumes.figures(results),
             *cluster_backup.figures(results),
             *cluster_restore.figures(results),
             *probes.figures(results),

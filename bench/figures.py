@@ -64,6 +64,8 @@ class Results:
     """The raw measurements of a benchmark run, in order."""
 
     raw: list[dict[str, Any]] = field(default_factory=list)
+    versions: dict[str, str] = field(default_factory=dict)
+    """Of the programs that only one benchmark uses."""
     _measurements: dict[tuple[str, str], list[Measurement]] = field(default_factory=dict)
 
     def add(self, case: str, tool: str, measured: Measurement, **extra: Any) -> None:
