@@ -18,6 +18,7 @@ from borg.archive import FilesystemObjectProcessors
 from borg.chunker import get_chunker
 from borg.helpers import sig_int
 
+from drkit.sources.volumes.agent.batching import BatchingRepository
 from drkit.sources.volumes.agent.controller import begin_stopping
 from drkit.sources.volumes.agent.protocol import Message, TaskFailed, format_names
 from drkit.sources.volumes.agent.repository import VolumeRepository
@@ -136,6 +137,7 @@ class _Creation:
     def run(self, name: str, options: Sequence[str]) -> None:
         access = self._repository.access
         guard.install_checks("create")
+        archiver.RemoteRepository = BatchingRepository
         archiver.FilesystemObjectProcessors = self._new_processors
         borg = archiver.Archiver(prog="borg")
         borg.print_file_status = self._note_status

@@ -16,6 +16,7 @@ from borg import remote
 from borg.helpers import Location, Manifest
 from borg.repository import Repository
 
+from drkit.sources.volumes.agent.batching import BatchingRepository
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import RepositoryAccess, TaskFailed
 from drkit.vault import guard
@@ -83,7 +84,7 @@ class VolumeRepository:
         if location.proto != "ssh":
             return Repository(location.path, lock_wait=_READ_LOCK_SECONDS, lock=lock)
         options = ParsedOptions(debug_topics=[])
-        return remote.RemoteRepository(location, lock_wait=_READ_LOCK_SECONDS, lock=lock, args=options)
+        return BatchingRepository(location, lock_wait=_READ_LOCK_SECONDS, lock=lock, args=options)
 
 
 class ParsedOptions(Namespace):
