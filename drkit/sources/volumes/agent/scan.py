@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import marshal
 import os
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 
 from borg.constants import CACHE_TAG_NAME
 from borg.helpers.fs import dir_is_cachedir
@@ -20,6 +22,9 @@ NEVER_BACKED_UP = ("lost+found", STAGING)
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _MAX_RESTORABLE_BYTES = 4000
 """Linux limits a path to 4,096 bytes, and a restore may prefix it with its staging directory."""
+_BATCH_ENTRIES = 256
+_MARSHAL_VERSION = 2
+"""Later versions encode equal values differently, depending on their references."""
 
 Entry = tuple[str, os.stat_result]
 
@@ -97,20 +102,26 @@ class Listing:
         self.too_long: list[str] = []
         self.has_postgres = False
         hasher = hashlib.sha256()
-        for path, status in _with_root(walk):
-            ctime = status.st_ctime_ns
-            hasher.update(os.fsencode(f"{path}\0{status.st_ino} {status.st_size} {status.st_mtime_ns} {ctime}\0"))
-            self.changed_at = max(self.changed_at, ctime)
+        entries = chain([(".", os.lstat("."))], walk.below())
+        while batch := list(islice(entries, _BATCH_ENTRIES)):
+            states = [
+                (path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns) for path, status in batch
+            ]
+            hasher.update(marshal.dumps(states, _MARSHAL_VERSION))
+            self._add(batch, since)
+        self.digest, self.mounts, self.caches = hasher.hexdigest(), walk.mounts, walk.caches
+
+    def _add(self, entries: list[Entry], since: int) -> None:
+        sizes = [status.st_size for _, status in entries if stat.S_ISREG(status.st_mode)]
+        self.files, self.bytes = self.files + len(sizes), self.bytes + sum(sizes)
+        self.changed_at = max(self.changed_at, *[status.st_ctime_ns for _, status in entries])
+        for path, status in entries:
             if stat.S_ISDIR(status.st_mode):
                 self._add_directory(path, status)
                 continue
-            if stat.S_ISREG(status.st_mode):
-                self.files += 1
-                self.bytes += status.st_size
-            if ctime >= since:
+            if status.st_ctime_ns >= since:
                 self.changed.append(path)
             self.has_postgres |= path.endswith("postmaster.pid")
-        self.digest, self.mounts, self.caches = hasher.hexdigest(), walk.mounts, walk.caches
 
     def _add_directory(self, path: str, status: os.stat_result) -> None:
         self.directories[status.st_ino] = path
@@ -121,11 +132,6 @@ class Listing:
         """Return the topmost directories that had another path in an earlier listing."""
         moved = {path for inode, path in self.directories.items() if earlier.directories.get(inode, path) != path}
         return sorted(path for path in moved if path.rpartition("/")[0] not in moved)
-
-
-def _with_root(walk: Walk) -> Iterator[Entry]:
-    yield ".", os.lstat(".")
-    yield from walk.below()
 
 
 def find(path: str) -> os.stat_result | None:
