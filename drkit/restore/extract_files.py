@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.errors import LossNotAccepted, TargetNotEmpty, UsageError
+from drkit.common.errors import LossNotAccepted, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
@@ -47,7 +47,8 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
 
     backups = _open(site, request, reporter)
     request = resolve_request(backups, request)
-    require_items(backups, request)
+    if not request.paths:  # the extraction notices a missing path, and a check would read all names a second time
+        require_items(backups, request)
     with ExitStack() as stack:
         _recover(backups, request, stack)
         selection = backups.select(request, source_selectors(request))
@@ -58,9 +59,13 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
             (*selection.warnings, *plan.warnings, *backups.warnings, *other_vault_warnings(request, selection.chosen))
         ):
             warn(warning)
-        files = extract_sources(
-            directory, copies, backups.vaults, reporter, warn, paths=request.paths, only=request.only
-        )
+        try:
+            files = extract_sources(
+                directory, copies, backups.vaults, reporter, warn, paths=request.paths, only=request.only
+            )
+        except NoSuchPoint:
+            require_items(backups, request)  # its hint names the newest point that has the path
+            raise
     return ExtractedFiles(files=tuple(files), warnings=tuple(warnings))
 
 

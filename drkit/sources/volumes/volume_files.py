@@ -59,6 +59,10 @@ class RestoredFiles(Value):
     kept: str = ""
 
 
+class _UnpackedFiles(RestoredFiles):
+    found: list[str]
+
+
 def linked_archive(source: SourceEntry) -> LinkedArchive:
     """Return where a volume's files are, or raise ``VerificationFailed``."""
     if source.linked is None:
@@ -85,19 +89,29 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
         on_rows=lambda rows: files.extend(VolumeFile(*row) for row in rows),
     )
     _run(vault, source, task, Value)
-    if missing := set(paths).difference(".", *((file.name, printable_name(file.name)) for file in files)):
+    _require_paths(source, paths, (file.name for file in files))
+    return sorted(files)
+
+
+def _require_paths(source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:
+    if missing := set(paths).difference(".", *((name, printable_name(name)) for name in found)):
         raise NoSuchPoint(
             f"{min(missing)} not found in {source.name}",
             f"list the files with drkit points files POINT {source.name}, or choose an earlier point",
         )
-    return sorted(files)
 
 
 def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], directory: Path, task: Task) -> RestoredFiles:
-    """Extract files into a directory on this machine, without owners, devices and set-id bits."""
+    """Extract files into a directory on this machine, without owners, devices and set-id bits.
+
+    Raises:
+        NoSuchPoint: a path is not in the backup.
+    """
     arguments = {**archive_arguments(source), "paths": spellings(paths)}
     unpack = AgentTask(function="extract:unpack", arguments=arguments, progress=task)
-    return _run(vault, source, unpack, RestoredFiles, directory.absolute())
+    unpacked = _run(vault, source, unpack, _UnpackedFiles, directory.absolute())
+    _require_paths(source, paths, unpacked.found)
+    return unpacked
 
 
 def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:

@@ -11,9 +11,12 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.kube.api import Object
-from drkit.common.errors import BackupFailed, RestoreFailed
+from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed
+from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
+from drkit.restore.extract_files import extract
 from drkit.sources.volumes import volume_steps
+from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
 
@@ -33,6 +36,30 @@ def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.Fixtur
     assert site.load().compared == ("volume files",)
     assert snapshot(site.root) == before
     assert (site.steps.messages, site.steps.unrestored) == ([], [])
+
+
+@pytest.mark.parametrize("route", ["relayed", "direct"])
+def test_more_small_files_than_one_batch_of_requests_are_restored(request: pytest.FixtureRequest, route: str) -> None:
+    site: VolumeSite = request.getfixturevalue(route)
+    for number in range(3000):
+        (site.root / str(number)).write_text(str(number % 2000))
+    before = contents(site.root)
+    site.back_up()
+    site.lose_files()
+    site.load()
+    assert contents(site.root) == before
+
+
+def test_extracting_a_missing_path_names_the_point_that_has_it(site: VolumeSite) -> None:
+    (site.root / "file").write_text("content")
+    site.back_up()
+    (having,) = site.site.read_catalog().points
+    site.lose_files()
+    site.back_up()
+    with pytest.raises(NoSuchPoint, match="file not found") as raised:
+        extract(site.site, RestoreRequest(only=(SOURCE,), paths=("file",)), site.directory / "out", PlainReporter())
+    assert raised.value.hint.endswith(f"--point {having.id}")
+    assert not list((site.directory / "out").iterdir())
 
 
 @needs_root

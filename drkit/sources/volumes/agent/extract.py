@@ -201,9 +201,10 @@ def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) ->
 
 def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str]) -> Message:
     """Extract only files, directories and symlinks, for this user alone: a pod's files are untrusted."""
-    is_requested = selection(paths)
+    is_requested, missing = selection(paths), set(paths)
 
     def select(item: Item) -> bool:
+        missing.discard(item.path)
         if stat.S_ISDIR(item.mode) or stat.S_ISREG(item.mode):
             item.mode = stat.S_IFMT(item.mode) | (0o700 if stat.S_ISDIR(item.mode) or item.mode & 0o100 else 0o600)
         elif not stat.S_ISLNK(item.mode):
@@ -217,7 +218,7 @@ def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths
     with repository.open() as opened:
         extraction = Extraction(opened.archive(archive, archive_id), select)
         extraction.run()
-    return {"files": extraction.files, "problems": extraction.describe_problems()}
+    return {"files": extraction.files, "problems": extraction.describe_problems(), "found": [*set(paths) - missing]}
 
 
 def selection(paths: Sequence[str]) -> Callable[[str], bool]:
