@@ -37,11 +37,15 @@ class PhotoAlbum:
         wiki_node = self.world.kubectl("-n", "wiki", "get", "pods", "-o", "jsonpath={..nodeName}")
         (node,) = {"agent-1", "agent-2"} - {wiki_node}
         self.world.deploy_application("photos", "photos", {"kubernetes.io/hostname": node})
+        self._await_pod()
+        # The volume keeps the pod on its node from now on. After a rebuild, that node has another name.
+        patch = '{"spec": {"template": {"spec": {"nodeSelector": null}}}}'
+        self.world.kubectl("-n", "wiki", "patch", "deployment/photos", "-p", patch)
         self.run(_UNUSUAL_FILES)
 
     def run(self, script: str) -> str:
         """Run a script as root in the volume, once its pod runs."""
-        self.world.kubectl("-n", "wiki", "rollout", "status", "deployment/photos", "--timeout=180s")
+        self._await_pod()
         pods = json.loads(self.world.kubectl("-n", "wiki", "get", "pods", "-l", "app=photos", "-o", "json"))["items"]
         node = docker_name(self.world.lab["name"], pods[-1]["spec"]["nodeName"])
         script = f"cd /var/lib/rancher/k3s/storage/*_wiki_photos\n{script}"
@@ -50,6 +54,9 @@ class PhotoAlbum:
     def add_photos(self, size: int) -> None:
         """Add this many bytes that neither compress nor repeat."""
         self.run(f"head -c {size} /dev/urandom | split -b {_PHOTO_BYTES} - photo-")
+
+    def _await_pod(self) -> None:
+        self.world.kubectl("-n", "wiki", "rollout", "status", "deployment/photos", "--timeout=180s")
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from borg import remote
 from borg.helpers import Location, Manifest
 from borg.repository import Repository
 
+from drkit.sources.volumes.agent.batching import BatchingRepository
 from drkit.sources.volumes.agent.controller import Controller
 from drkit.sources.volumes.agent.protocol import RepositoryAccess, TaskFailed
 
@@ -80,7 +81,7 @@ class VolumeRepository:
         location, wait = Location(self.access.url), max(1, round(self.access.lock_wait))
         if location.proto != "ssh":
             return Repository(location.path, lock_wait=wait, lock=lock)
-        return remote.RemoteRepository(location, lock_wait=wait, lock=lock, args=ParsedOptions(debug_topics=[]))
+        return BatchingRepository(location, lock_wait=wait, lock=lock, args=ParsedOptions(debug_topics=[]))
 
 
 class ParsedOptions(Namespace):
