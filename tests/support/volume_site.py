@@ -214,7 +214,7 @@ def create_unusual_files(directory: Path) -> None:
     os.link(plain, directory / "one more name")
     (directory / "link").symlink_to("/etc/shadow")
     (directory / "dangling").symlink_to("nowhere\nat all")
-    with (directory / "holes").open("wb") as file:
+    with (directory / "Löcher").open("wb") as file:
         file.seek(1 << 31)
         file.write(b"end")
         file.seek(5_000_000)

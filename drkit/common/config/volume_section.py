@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from drkit.common.config.sections import CLUSTER, Model, VaultNames
 from drkit.common.config.time_formats import Seconds
@@ -23,6 +23,12 @@ class VolumeHooks(Model):
     """How long each command may take."""
 
 
+def _require_relative_pattern(pattern: str) -> str:
+    if pattern.removeprefix("/").partition("/")[0] in {"", ".", ".."} or "\0" in pattern:
+        raise ValueError(f"expected a pattern that starts with a name in the volume's root, such as cache: {pattern!r}")
+    return pattern
+
+
 class VolumeSelector(Model):
     """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
 
@@ -34,7 +40,7 @@ class VolumeSelector(Model):
     """Limits ``namespace`` to the claims that have all these labels."""
     optional: bool = False
     """If the claim is deleted, report that as shrinkage instead of failing every backup."""
-    exclude: list[Annotated[str, Field(pattern=r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$")]] = []
+    exclude: list[Annotated[str, AfterValidator(_require_relative_pattern)]] = []
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
     vaults: VaultNames = [CLUSTER]

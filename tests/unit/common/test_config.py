@@ -120,6 +120,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
         (MINIMAL + "cluster: {vaults: [cluster, away]}\n", "1:1", "a vault away under vaults"),
         (MINIMAL + "volumes: [{claim: uploads}]\n", "3:12: volumes.0.claim", "expected"),
         (MINIMAL + "volumes: [{labels: {a: b}}]\n", "3:11: volumes.0", "{claim: NAMESPACE/NAME}"),
+        (MINIMAL + "volumes: [{claim: a/b, exclude: [./x]}]\n", "3:34: volumes.0.exclude.0", "such as cache"),
         (MINIMAL + "cluster: {vaults: []}\n", "3:11: cluster.vaults", "at least 1"),
         (
             "cluster: {vaults: [b]}\nvaults: {b: {url: v, passphrase: {env: X}, schedule: 0 3 * * *}}\n",
