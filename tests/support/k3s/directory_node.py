@@ -6,7 +6,6 @@ import io
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -56,9 +55,7 @@ class DirectoryNode(LocalNode):
         content, details = read_source(ServerFilesSource(self))
         return read_node_files(io.BytesIO(content)), details
 
-    def attach(self, argv: Sequence[str]) -> AbstractContextManager[WatchedProcess]:
-        """Use the system's Borg, because the test's interpreter may be in ``/root``."""
-        return super().attach(["/usr/bin/python3" if word == sys.executable else word for word in argv])
-
     def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        # The test's interpreter may be in /root, so this uses the system's, which has Borg too.
+        argv = ["/usr/bin/python3" if word == sys.executable else word for word in argv]
         return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), *argv], size, deadline)
