@@ -235,9 +235,7 @@ def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, option
     empty_site.first.error = VerificationFailed
     verified = empty_site.run("verify", *options, expect=13)["checked"]
     for name in SOURCES[2:]:
-        results = [
-            (item["subject"].split()[-1], not item["problems"]) for item in verified if item["subject"].startswith(name)
-        ]
+        results = [(item["subject"].split()[-1], not item["problems"]) for item in verified if name in item["subject"]]
         assert list(dict.fromkeys(results)) == [("cluster", False), ("offsite", True)]
     empty_site.run("verify", *options, "--from-vault", "offsite")
     empty_site.run("verify", *options, "--from-vault", "cluster", expect=13)
