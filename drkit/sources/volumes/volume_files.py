@@ -92,7 +92,7 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
     )
     _run(vault, source, task, Value)
     _require_paths(source, paths, (file.name for file in files))
-    return sorted(files)
+    return sorted(set(files))  # the agent starts again after a compaction
 
 
 def _require_paths(source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:
