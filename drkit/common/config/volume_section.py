@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
 from drkit.common.config.sections import CLUSTER, Model, VaultNames
 from drkit.common.config.time_formats import Seconds
+
+_EXCLUDE = r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$"
 
 
 class VolumeHooks(Model):
@@ -24,9 +27,14 @@ class VolumeHooks(Model):
 
 
 def _require_relative_pattern(pattern: str) -> str:
-    if pattern.removeprefix("/").partition("/")[0] in {"", ".", ".."} or "\0" in pattern:
+    if not re.fullmatch(_EXCLUDE, pattern):
         raise ValueError(f"expected a pattern that starts with a name in the volume's root, such as cache: {pattern!r}")
     return pattern
+
+
+_ExcludePattern = Annotated[
+    str, AfterValidator(_require_relative_pattern), Field(json_schema_extra={"pattern": _EXCLUDE})
+]
 
 
 class VolumeSelector(Model):
@@ -40,7 +48,7 @@ class VolumeSelector(Model):
     """Limits ``namespace`` to the claims that have all these labels."""
     optional: bool = False
     """If the claim is deleted, report that as shrinkage instead of failing every backup."""
-    exclude: list[Annotated[str, AfterValidator(_require_relative_pattern)]] = []
+    exclude: list[_ExcludePattern] = []
     """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
     hooks: VolumeHooks | None = None
     vaults: VaultNames = [CLUSTER]
