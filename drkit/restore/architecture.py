@@ -11,11 +11,11 @@ from typing import Any
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.node import Node
 from drkit.common import process
-from drkit.common.errors import NodeUnreachable, PreflightFailed
+from drkit.common.errors import PreflightFailed
 from drkit.providers.factory import server_architecture
 from drkit.steps.step import RestoreContext
-from drkit.target.infrastructure import Infrastructure, desired_resources
-from drkit.target.machines import TargetMachines, kubernetes_architecture
+from drkit.target.infrastructure import checking_hosts, connect_host, desired_resources
+from drkit.target.machines import kubernetes_architecture
 
 _UNAME_SECONDS = 30.0
 
@@ -33,9 +33,7 @@ def check_existing_hosts(context: RestoreContext, *, skip_unreachable: bool = Fa
         return
     if not _recorded_architectures(context.topology):
         return
-    infrastructure, machines = context.shared(Infrastructure), context.shared(TargetMachines)
-    names = [machine.name for machine in context.plan.all_machines]
-    nodes = {name: machines.connect(name, infrastructure.ensure_server(name)) for name in names}
+    nodes = {machine.name: connect_host(context, machine.name) for machine in context.plan.all_machines}
     with process.thread_pool(len(nodes), "uname") as pool:
         answers = {name: pool.submit(_read_architecture, node) for name, node in nodes.items()}
         reached = [name for name in answers if not (skip_unreachable and answers[name].exception())]
@@ -43,11 +41,8 @@ def check_existing_hosts(context: RestoreContext, *, skip_unreachable: bool = Fa
 
 
 def _read_architecture(node: Node) -> str:
-    try:
+    with checking_hosts():
         result = node.run(["uname", "-m"], deadline=_UNAME_SECONDS)
-    except (NodeUnreachable, process.DeadlineExceeded) as error:
-        hint = error.hint if isinstance(error, NodeUnreachable) else ""
-        raise PreflightFailed(f"{error}; nothing was changed", hint) from error
     if result.status != 0:
         raise PreflightFailed(f"{node.name}: cannot read the CPU architecture: {process.tail(result.stderr)}")
     return result.stdout.decode(errors="replace").strip()

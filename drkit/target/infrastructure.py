@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
+from drkit.cluster.nodes.node import Node
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import Server, Target
-from drkit.common.errors import ConfigurationError
+from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFailed
+from drkit.common.process import DeadlineExceeded
 from drkit.providers import factory
 from drkit.providers.provider import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
@@ -36,6 +39,21 @@ class Infrastructure:
         """Create or adopt the server for a machine of the plan."""
         name = next(server.name for server in self.desired.servers if server.node_name == machine)
         return self.provider.ensure_server(self.desired, name)
+
+
+def connect_host(context: RestoreContext, machine: str) -> Node:
+    """Return a lazy connection to one of the target's own hosts, before any step has run."""
+    return context.shared(TargetMachines).connect(machine, context.shared(Infrastructure).ensure_server(machine))
+
+
+@contextmanager
+def checking_hosts() -> Iterator[None]:
+    """Raise ``PreflightFailed`` if a host cannot be reached in the block, which must not change anything."""
+    try:
+        yield
+    except (NodeUnreachable, DeadlineExceeded) as error:
+        hint = error.hint if isinstance(error, NodeUnreachable) else ""
+        raise PreflightFailed(f"{error}; nothing was changed", hint) from error
 
 
 def desired_resources(context: RestoreContext) -> DesiredResources:

@@ -26,8 +26,8 @@ from drkit.sources.k3s.restore.restore_datastore import DatastoreArchive, upload
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.step import RestoreContext, StepCall
-from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import TargetMachines, assign_old_nodes
+from drkit.target.infrastructure import checking_hosts, connect_host
+from drkit.target.machines import assign_old_nodes
 from drkit.vault.points.archive_reader import open_checked
 
 _STAMP = "/etc/drkit/restore-etcd"
@@ -106,16 +106,16 @@ class InstallEtcd(MachineStep):
     def preflight(cls, context: RestoreContext) -> None:
         if context.target.creates_servers:
             return
-        infrastructure, machines = context.shared(Infrastructure), context.shared(TargetMachines)
         for step in context.plan.steps_of(cls):
-            node = machines.connect(step.machine.name, infrastructure.ensure_server(step.machine.name))
-            install_k3s.require_unclaimed(node, context.restore_id)
-            _require_no_etcd_data(node)
-            if not step.source and not _installed_version(node):
-                raise PreflightFailed(
-                    f"{node.name} has no etcd, and the backup has none because cluster.etcd was not set",
-                    "install etcd and etcdutl of the old version there, without starting it",
-                )
+            node = connect_host(context, step.machine.name)
+            with checking_hosts():
+                install_k3s.require_unclaimed(node, context.restore_id)
+                _require_no_etcd_data(node)
+                if not step.source and not _installed_version(node):
+                    raise PreflightFailed(
+                        f"{node.name} has no etcd, and the backup has none because cluster.etcd was not set",
+                        "install etcd and etcdutl of the old version there, without starting it",
+                    )
 
     def run(self, call: StepCall) -> None:
         node = self.node(call)

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube.api import KubeApi, list_items
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import NodeUnreachable, PreflightFailed
-from drkit.common.process import DeadlineExceeded
 from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref, Timestamp
 from drkit.sources.k3s.network import cni_settings
@@ -29,7 +27,7 @@ from drkit.sources.postgres.restore.database_steps import pending_hosts, planned
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import admin_api
-from drkit.target.infrastructure import Infrastructure
+from drkit.target.infrastructure import checking_hosts, connect_host
 from drkit.target.machines import TargetMachines
 
 _DATASTORE_TITLES = {
@@ -51,15 +49,11 @@ class MarkMachine(MachineStep):
         """Check that existing hosts are reachable and unused, and have no incompatible k3s."""
         if context.target.creates_servers:
             return
-        infrastructure, machines = context.shared(Infrastructure), context.shared(TargetMachines)
         for step in context.plan.steps_of(InstallK3s):
-            node = machines.connect(step.machine.name, infrastructure.ensure_server(step.machine.name))
-            try:
+            node = connect_host(context, step.machine.name)
+            with checking_hosts():
                 install_k3s.require_unclaimed(node, context.restore_id)
                 install_k3s.check_k3s_version(node, step.machine.role, step.version)
-            except (NodeUnreachable, DeadlineExceeded) as error:
-                hint = error.hint if isinstance(error, NodeUnreachable) else ""
-                raise PreflightFailed(f"{error}; nothing was changed", hint) from error
 
     def run(self, call: StepCall) -> None:
         install_k3s.write_marker(self.node(call), call.context.restore_id)
