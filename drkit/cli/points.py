@@ -164,7 +164,7 @@ def diff(
 ) -> None:
     """Show what changed between two recovery points.
 
-    Compares objects and their fields, tables and row counts, versions and servers.
+    Compares objects and their fields, tables and row counts, files, versions and servers.
     """
     from drkit.backup.diff_points import diff_points
     from drkit.vault.site import open_site

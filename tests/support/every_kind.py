@@ -65,6 +65,7 @@ class EveryKind:
         self.neighbor.parent.mkdir()
         cluster = Cluster(pod.memory, directory)
         cluster.bind()
+        self.volume = cluster.path
         pod.memory.objects[NODES.path][0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = "true"
         for file in (self.neighbor, directory / "notes/list", cluster.path / "invoice"):
             file.write_text("content\n")

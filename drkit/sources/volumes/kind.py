@@ -143,9 +143,14 @@ class Volumes(SourceKind[VolumeDetails]):
         }
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
-        before, after = self.details.of(old), self.details.of(new)
-        yield from diff_value(new.name, "files", before.files, after.files)
-        yield from diff_value(new.name, "archive", *(entry.linked and entry.linked.archive for entry in (old, new)))
+        yield from diff_value(new.name, "files", self.details.of(old).files, self.details.of(new).files)
+
+    def diff_archives(
+        self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
+    ) -> Iterable[PointDifference]:
+        from drkit.sources.volumes.volume_files import diff_files
+
+        return diff_files(old, new, vaults)
 
     def is_namespaced(self, source: str) -> bool:
         return "/" in source

@@ -17,7 +17,7 @@ from drkit.common.progress import Task
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
 from drkit.sources.volumes.agent_session import AgentTask, run_here
-from drkit.steps.source_kind import RepositoryShare, ShareResult
+from drkit.steps.source_kind import PointDifference, RepositoryShare, ShareResult
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import DAMAGE_HINT
 from drkit.vault.copies.copied_vault import CopiedVault
@@ -29,6 +29,8 @@ from drkit.vault.vault import Vault
 R = TypeVar("R", bound=Value)
 _ESCAPE = re.compile(r"(\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt]))")
 _MAX_MIXED_SPELLINGS = 100
+_MAX_NAMED_FILES = 20
+"""Of each type of change in a diff. A busy volume must not hide the other sources."""
 
 
 class VolumeFile(NamedTuple):
@@ -96,6 +98,31 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
     _run(vault, source, task, Value)
     _require_paths(source, paths, (file.name for file in files))
     return sorted(set(files))  # the agent starts again after a compaction
+
+
+def diff_files(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
+    """Return the first files that were removed, changed or added, and the number of the others. Reads only metadata."""
+    has_digests = len({(source.vault, linked_archive(source).repository) for source in (old, new)}) == 1
+    before, after = (
+        {
+            file.name: file if has_digests else file._replace(digest="")
+            for file in list_volume_files(vaults[source.vault], source, ["."])
+            if not file.is_directory
+        }
+        for source in (old, new)
+    )
+    changes = {
+        "removed": before.keys() - after.keys(),
+        "changed": {name for name in before.keys() & after.keys() if before[name] != after[name]},
+        "added": after.keys() - before.keys(),
+    }
+    differences = []
+    for change, names in changes.items():
+        items = [f"file {printable_name(name)}" for name in sorted(names)[:_MAX_NAMED_FILES]]
+        if len(names) > len(items):
+            items.append(f"further files: {len(names) - len(items)}")
+        differences += [PointDifference(source=new.name, item=item, change=change) for item in items]
+    return differences
 
 
 def _require_paths(source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:

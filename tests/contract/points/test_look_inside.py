@@ -104,6 +104,26 @@ def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) 
     assert history(world, "invoice") == {INVOICE: ["missing", first]}
 
 
+def test_diff_names_the_files_of_a_volume(world: EveryKind) -> None:
+    source, directory = INVOICE.partition(":")[0], world.volume
+    for name in ("same", "edited"):
+        (directory / name).write_text("old")
+    world.back_up(world.sources(source))
+    (directory / "invoice").unlink()
+    (directory / "edited").write_text("new")
+    for number in range(22):
+        (directory / f"{number:02}").touch()
+    world.back_up(world.sources(source))
+    changes = diff_points(world.site, "", "latest", PlainReporter()).changes
+    assert [(change.change, change.item) for change in changes] == [
+        ("changed", "files"),
+        ("removed", "file invoice"),
+        ("changed", "file edited"),
+        *(("added", f"file {number:02}") for number in range(20)),
+        ("added", "further files: 2"),
+    ]
+
+
 def test_printed_secret_is_masked(world: EveryKind) -> None:
     secrets = replace(SECRETS, verbs=LIST_VERBS)
     metadata = {"name": "login", "namespace": "shop", "annotations": {"last-applied": "c2VjcmV0"}}
