@@ -107,6 +107,10 @@ class Journal(Generic[T]):
         end = data.rfind(b"\n") + 1
         return list(self._parse(data[:end].splitlines())), offset + end
 
+    def last(self) -> T | None:
+        """Return the last complete entry, without parsing the others."""
+        return next(self._parse(reversed(self.path.read_bytes().splitlines())), None)
+
     def _parse(self, lines: Iterable[bytes]) -> Iterator[T]:
         for line in lines:
             try:

@@ -33,6 +33,11 @@ _CANNOT_START = ("ErrImageNeverPull", "ImagePullBackOff", "CrashLoopBackOff", "C
 _RUN_SCRIPT = """exec 3>&1; errors=$("$@" 2>&1 >&3); printf '\\0%s\\0%s' "$?" "$errors" """
 
 
+def job_component(job: str) -> str:
+    """Return the component whose CronJob runs a job, as ``cronjobs/templates/_jobs.tpl`` names it."""
+    return job.replace("/", "-")
+
+
 def chart_settings(config: Config) -> KubernetesConfig:
     """Return the section ``kubernetes``; raise ``ConfigurationError`` if there is none."""
     if config.kubernetes is None:

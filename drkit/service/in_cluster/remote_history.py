@@ -15,7 +15,7 @@ from drkit.common.process import tail
 from drkit.common.progress import Reporter
 from drkit.common.values import Value, from_document
 from drkit.common.waiting import NotReady, wait_for
-from drkit.service.in_cluster.chart_release import ChartRelease
+from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.status_facts import PointFacts
 from drkit.service.schedule.job_records import FinishedRun
@@ -51,7 +51,7 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
     Raises:
         PreflightFailed: the pod cannot start, or has ended without a result.
     """
-    component = job.job.replace("/", "-")
+    component = job_component(job.job)
     name = release.start_job(component)
     logs = f"kubectl -n {release.namespace} logs -f job/{name}"
     reporter.note(f"started in the cluster; to follow it: {logs}")

@@ -33,8 +33,8 @@ class JobLog(Value):
 
     job: str
     run: str
-    lines: tuple[LogLine, ...]
     result: FinishedRun | None
+    lines: tuple[LogLine, ...] = ()
 
 
 class JobLogs:
@@ -57,14 +57,20 @@ class JobLogs:
                 entry = entry.replace(message=shorten(entry.message))
             _journal(path).append(entry, sync=False)
 
-    def read(self) -> Iterator[JobLog]:
-        """Yield the readable logs, newest first."""
+    def list_runs(self) -> Iterator[JobLog]:
+        """Yield the readable logs without their messages, newest first."""
         for path in self._paths():
             with suppress(OSError, ValueError):
-                entries = list(_journal(path).read())
-                lines = tuple(entry for entry in entries if isinstance(entry, LogLine))
-                result = next((entry for entry in entries if isinstance(entry, FinishedRun)), None)
-                yield JobLog(job=self._job, run=path.stem, lines=lines, result=result)
+                last = _journal(path).last()
+                yield JobLog(job=self._job, run=path.stem, result=last if isinstance(last, FinishedRun) else None)
+
+    def with_lines(self, listed: JobLog) -> JobLog:
+        """Return a listed log with its messages, if they can be read."""
+        try:
+            entries = _journal(self._directory / f"{listed.run}.jsonl").read()
+            return listed.replace(lines=tuple(entry for entry in entries if isinstance(entry, LogLine)))
+        except (OSError, ValueError):
+            return listed
 
     def _paths(self) -> list[Path]:
         return sorted(self._directory.glob("*.jsonl"), reverse=True)

@@ -12,6 +12,7 @@ from drkit.backup.diff_points import PointDiff, diff_points
 from drkit.backup.find_items import FoundItems, find_items
 from drkit.backup.inspect_points import describe_state
 from drkit.backup.read_backup import PrintedItem, find_backup, format_item, read_backup
+from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.sources.kinds import kind_of
 from drkit.steps.request import LATEST
@@ -19,10 +20,13 @@ from drkit.steps.restorer import TableRestorer
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import SelectedSource, select_newest
+from drkit.vault.site import Site
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
 PAGE_SIZE = 300
 """The rows of one page."""
+_last_read: dict[tuple[str, str, str], Mapping[str, str]] = {}
+"""The items of the backup that was opened last. The next click is likely to open one of its folders."""
 
 
 class PointChoice(Value):
@@ -106,9 +110,7 @@ class ListItems(ConsoleRequest[ItemList]):
             return ItemList(sources=tuple(sources[rows]), total=len(sources))
         backup = find_backup(catalog, self.point, self.source)
         kind, name = kind_of(backup.source), backup.source.name
-        states = read_backup(site, backup, kind.list_items, call.reporter)
-        summaries = {item: state.summary for item, state in states.items()}
-        items = list_folder(name, summaries, self.folder, is_tree=kind.reads_to_list)
+        items = list_folder(name, _read_summaries(site, backup, call.reporter), self.folder, is_tree=kind.reads_to_list)
         return ItemList(
             source=_describe_source(backup),
             items=tuple(items[rows]),
@@ -199,6 +201,17 @@ def list_folder(source: str, summaries: Mapping[str, str], folder: str, *, is_tr
         ),
         *items,
     ]
+
+
+def _read_summaries(site: Site, backup: SelectedSource, reporter: Reporter) -> Mapping[str, str]:
+    key = backup.point.id, backup.source.name, backup.source.sha256
+    summaries = _last_read.get(key)
+    if summaries is None:
+        states = read_backup(site, backup, kind_of(backup.source).list_items, reporter)
+        summaries = {item: state.summary for item, state in states.items()}
+        _last_read.clear()
+        _last_read[key] = summaries
+    return summaries
 
 
 def _describe_source(backup: SelectedSource) -> BrowsedSource:

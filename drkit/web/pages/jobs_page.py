@@ -11,7 +11,7 @@ from drkit.common.config.model import Config
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.common.values import Value
-from drkit.service.in_cluster.chart_release import ChartRelease
+from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.schedule.job_logs import JobLog, JobLogs
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.jobs import require_job, require_jobs
@@ -59,11 +59,12 @@ class ShowJobLog(ConsoleRequest[JobRuns]):
     def answer(self, call: ConsoleCall) -> JobRuns:
         config = call.config()
         name = require_job(config, call.file, self.job).name
-        is_active, logs = _is_active(config, name), list(JobLogs(config.cluster.name, name).read())
-        shown = next((log for log in logs if self.run in {"", log.run}), None)
+        is_active, logs = _is_active(config, name), JobLogs(config.cluster.name, name)
+        runs = tuple(logs.list_runs())
+        shown = next((logs.with_lines(log) for log in runs if self.run in {"", log.run}), None)
         if self.run and shown is None:
             raise NoSuchPoint(f"the log of run {self.run} of {name} no longer exists")
-        return JobRuns(shown=shown, runs=tuple(log.replace(lines=()) for log in logs), is_active=is_active)
+        return JobRuns(shown=shown, runs=runs, is_active=is_active)
 
 
 class StartedJobs(Value):
@@ -91,8 +92,8 @@ class StartJobs(ConsoleRequest[StartedJobs]):
                 argv = (*process.DRKIT_ARGV, "schedule", "once", name, "--config", str(call.file))
                 environment = {**os.environ, LOG_FORMAT_VARIABLE: "json"}
                 _started[name] = process.spawn(argv, env=environment, stdout=subprocess.DEVNULL, stderr=2)
-            elif not (release := ChartRelease.of(config)).pods(name.replace("/", "-")):
-                release.start_job(name.replace("/", "-"))
+            elif not (release := ChartRelease.of(config)).pods(job_component(name)):
+                release.start_job(job_component(name))
         return StartedJobs(jobs=tuple(jobs))
 
 

@@ -112,6 +112,6 @@ def test_logs_are_bounded_and_keep_errors_and_results(tmp_path: Path, monkeypatc
     for level in (*[LogLevel.INFO] * 500, LogLevel.ERROR):
         logs.add(NOON, LogLine(at=NOON, level=level, message="x" * 1000))
     logs.add(NOON, result := crashed_run(StartedRun(due=NOON, started=NOON), NOON))
-    newest, *older = logs.read()
+    newest, *older = map(logs.with_lines, logs.list_runs())
     assert (len(older) + 1, newest.lines[-1].level, newest.result) == (RETAINED_LOGS, LogLevel.ERROR, result)
     assert len(newest.lines) < 200
