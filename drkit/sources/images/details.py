@@ -6,7 +6,7 @@ from drkit.steps.source import Details
 
 
 class ImageDetails(Details):
-    """The images of all pods. They have the names that ``full_image_name`` returns."""
+    """The images of all pods and workloads. They have the names that ``full_image_name`` returns."""
 
     shown = ("digests", "saved", "not_saved", "always_pulled")
 
@@ -17,4 +17,4 @@ class ImageDetails(Details):
     not_saved: dict[str, str] = {}
     """The selected images that no node could provide, with the reasons."""
     always_pulled: list[str] = []
-    """The saved images that a pod uses with ``imagePullPolicy: Always``."""
+    """The saved images that a pod or workload uses with ``imagePullPolicy: Always``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,46 +14,68 @@ from drkit.cluster.kube.api import KubeApi, Object, list_if_served
 from drkit.cluster.nodes.node import Node
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.image_section import ImagesConfig
-from drkit.common.errors import NodeUnreachable, SourceFailed
+from drkit.common.errors import SourceFailed
 from drkit.common.streams import Write, background_stream
 from drkit.common.watchdog import Watchdog, WorkCanceled
-from drkit.sources.images.containerd import DIGEST, ImageContent, NodeImages
+from drkit.sources.images.containerd import DIGEST, ListedImage, NodeImages
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.oci_archive import ImageArchiveWriter
 from drkit.steps.source import SourceStream
 
 _CONTAINER_LISTS = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
+_ENDED = frozenset({"Succeeded", "Failed"})
+_POD_SPEC_BY_LIST = {
+    "/api/v1/pods": ("spec",),
+    "/apis/apps/v1/deployments": ("spec", "template", "spec"),
+    "/apis/apps/v1/statefulsets": ("spec", "template", "spec"),
+    "/apis/apps/v1/daemonsets": ("spec", "template", "spec"),
+    "/apis/batch/v1/cronjobs": ("spec", "jobTemplate", "spec", "template", "spec"),
+}
+# The owner of a namespace chooses the names and their number, and must not fill the descriptor with them.
+_MAX_NAME_CHARS = 512
+_MAX_NOT_SAVED = 100
 
 
 @dataclass(kw_only=True)
 class ImageUse:
-    """How pods use one image."""
+    """How pods and workloads use one image."""
 
     digests: set[str] = field(default_factory=set)
     started: dict[str, str] = field(default_factory=dict)
     """When its newest pod was created, by node."""
     is_running: bool = False
-    """Whether one of the pods has not ended. Otherwise the kubelet may have removed the image."""
+    """Whether a pod has started it, and has not ended."""
+    is_needed: bool = False
+    """Whether anything names it besides pods that have ended."""
     is_always_pulled: bool = False
 
 
-def find_image_uses(pods: Iterable[Object]) -> dict[str, ImageUse]:
-    """Return the images that containers have started with, by full name."""
+def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
+    """Return the images that pods and workloads name, by full name."""
     uses: defaultdict[str, ImageUse] = defaultdict(ImageUse)
-    for pod in pods:
-        node, created = fields.text(pod, "spec", "nodeName"), fields.text(pod, "metadata", "creationTimestamp")
-        for containers, statuses in _CONTAINER_LISTS.items():
-            ids = {
-                fields.text(status, "name"): status.get("imageID") for status in fields.items(pod, "status", statuses)
-            }
-            for container in fields.items(pod, "spec", containers):
-                if digest := DIGEST.search(ids.get(fields.text(container, "name")) or ""):
-                    use = uses[full_image_name(fields.text(container, "image"))]
-                    use.digests.add(digest[0])
+    for path, keys in _POD_SPEC_BY_LIST.items():
+        for obj in list_if_served(api, path):
+            spec, created = fields.mapping(obj, *keys), fields.text(obj, "metadata", "creationTimestamp")
+            node, is_active = fields.text(spec, "nodeName"), fields.text(obj, "status", "phase") not in _ENDED
+            for container, digest in _list_containers(obj, spec):
+                use = uses[full_image_name(fields.text(container, "image"))]
+                use.is_needed |= is_active
+                use.is_always_pulled |= fields.text(container, "imagePullPolicy") == "Always"
+                if digest:
+                    use.digests.add(digest)
                     use.started[node] = max(created, use.started.get(node, ""))
-                    use.is_running |= fields.text(pod, "status", "phase") not in {"Succeeded", "Failed"}
-                    use.is_always_pulled |= fields.text(container, "imagePullPolicy") == "Always"
+                    use.is_running |= is_active
     return dict(uses)
+
+
+def _list_containers(obj: Object, spec: Object) -> Iterator[tuple[Object, str]]:
+    """Yield each container and, if it has started, the digest of its image."""
+    for containers, statuses in _CONTAINER_LISTS.items():
+        ids = {fields.text(status, "name"): status.get("imageID") for status in fields.items(obj, "status", statuses)}
+        for container in fields.items(spec, containers):
+            if 0 < len(fields.text(container, "image")) <= _MAX_NAME_CHARS:
+                digest = DIGEST.search(ids.get(fields.text(container, "name")) or "")
+                yield container, digest[0] if digest else ""
 
 
 @dataclass(frozen=True)
@@ -70,12 +92,12 @@ class ImageSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        """Start reading. Only nodes that have a selected image are contacted.
+        """Start reading. No node is contacted unless an image is selected.
 
         Raises:
             SourceFailed: an API request failed.
         """
-        uses = find_image_uses(list_if_served(self.api, "/api/v1/pods"))
+        uses = find_image_uses(self.api)
         has_selected = any(is_saved_image(self.config, name) for name in uses)
         architectures = {node.name: node.architecture for node in NodeView.read_all(self.api)} if has_selected else {}
         watchdog = Watchdog(float("inf"))  # only to end the programs on the nodes
@@ -99,18 +121,19 @@ class _ImageCollector:
         self._archive = ImageArchiveWriter(write)
         self._saved: dict[str, list[str]] = {}
         self._not_saved: dict[str, str] = {}
-        self._unreachable: dict[str, NodeUnreachable] = {}
-        self._pinned: dict[str, str] = {}
+        self._failed_nodes: dict[str, str] = {}
+        self._listed: dict[str, dict[str, ListedImage]] = {}
 
     def collect(self) -> dict[str, Any]:
         for name, use in sorted(self._uses.items()):
             self._save(name, use)
-        for name, node in sorted(self._pinned.items()):
-            if name not in self._uses:
+        pinned = {name: node for node, images in self._listed.items() for name in images if images[name].is_pinned}
+        for name, node in sorted(pinned.items()):
+            if "/" in name and name not in self._uses:
                 self._save(name, ImageUse(started={node: ""}))
         self._archive.close()
         return ImageDetails(
-            digests={name: sorted(use.digests) for name, use in sorted(self._uses.items())},
+            digests={name: sorted(use.digests) for name, use in sorted(self._uses.items()) if use.digests},
             saved=self._saved,
             not_saved=self._not_saved,
             always_pulled=[name for name, use in self._uses.items() if use.is_always_pulled and name in self._saved],
@@ -124,31 +147,45 @@ class _ImageCollector:
         """
         if not is_saved_image(self._config, name):
             return
+        failures = self._copy(name, sorted(use.started, key=use.started.__getitem__, reverse=True))
+        if not use.is_running and name not in self._saved:
+            failures = self._copy(name, (node for node in self._nodes if self._has_image(node, name)))
+            failures = failures if failures or name in self._saved else ["no node has it"]
+        if failures and use.is_needed and len(self._not_saved) < _MAX_NOT_SAVED:
+            self._not_saved[name] = "; ".join(failures)
+
+    def _copy(self, name: str, nodes: Iterable[str]) -> list[str]:
+        """Return a reason for each architecture whose nodes have all failed."""
         failures = {}
-        for node in sorted(use.started, key=use.started.__getitem__, reverse=True):
+        for node in nodes:
             architecture = self._architectures.get(node, "")
             if architecture in self._saved.get(name, ()):
                 continue
             try:
-                content = self._find_content(node, name)
+                content = self._connect(node).find_content(name)
             except SourceFailed as error:
                 failures[architecture] = error.message
             else:
                 self._archive.add(name, architecture, content, self._nodes[node])
                 self._saved.setdefault(name, []).append(architecture)
                 failures.pop(architecture, None)
-        if failures and use.is_running:
-            self._not_saved[name] = "; ".join(failures.values())
+        return list(failures.values())
 
-    def _find_content(self, node: str, name: str) -> ImageContent:
-        if node in self._unreachable:
-            raise self._unreachable[node]
+    def _has_image(self, node: str, name: str) -> bool:
+        with suppress(SourceFailed):
+            is_candidate = node in self._architectures and self._architectures[node] not in self._saved.get(name, ())
+            return is_candidate and name in self._connect(node).images
+        return False
+
+    def _connect(self, node: str) -> NodeImages:
+        if node in self._failed_nodes:
+            raise SourceFailed(self._failed_nodes[node])
         if node not in self._nodes:
             raise SourceFailed(f"no SSH access configured for node {node}")
         try:
             images = self._nodes[node].images
-        except NodeUnreachable as error:
-            self._unreachable[node] = error
+        except SourceFailed as error:
+            self._failed_nodes[node] = error.message
             raise
-        self._pinned |= {pinned: node for pinned, image in images.items() if image.is_pinned and "/" in pinned}
-        return self._nodes[node].find_content(name)
+        self._listed[node] = images
+        return self._nodes[node]

@@ -18,6 +18,7 @@ from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.image_source import ImageSource
 from drkit.sources.images.oci_archive import list_archived_images, select_images
+from drkit.sources.k3s.restore.stale_objects import WORKLOADS
 from drkit.vault.points.archive_reader import open_checked
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import MemoryApi, memory_api
@@ -36,7 +37,7 @@ class Cluster:
     def __init__(self, api: MemoryApi, directory: Path) -> None:
         self.api, self.directory, self.blobs = api, directory, ImageBlobs()
         self.nodes: list[DirectoryNode] = []
-        api.resources += [kind for kind in (PODS, NODES) if kind not in api.resources]
+        api.resources += [kind for kind in (PODS, NODES, *WORKLOADS) if kind not in api.resources]
 
     def add_node(self, name: str, images: Mapping[str, Descriptor], architecture: str = "amd64") -> Path:
         self.nodes.append(DirectoryNode(self.directory / name, {}))
@@ -45,6 +46,13 @@ class Cluster:
 
     def run(self, node: str, name: str, image: Descriptor, *created: str, **container: str) -> None:
         self.api.add(PODS, running_pod(node, name, image["digest"], *created, **container))
+
+    def declare(self, kind: str, *images: str) -> None:
+        """Add a workload that has no pods."""
+        spec: Descriptor = {"template": {"spec": {"containers": [{"name": "app", "image": name} for name in images]}}}
+        resource = next(resource for resource in WORKLOADS if resource.kind == kind)
+        spec = {"jobTemplate": {"spec": spec}} if kind == "CronJob" else spec
+        self.api.add(resource, {"metadata": {"namespace": "shop", "name": "idle"}, "spec": spec})
 
     def back_up(self) -> tuple[bytes, ImageDetails]:
         content, details = read_source(ImageSource(connect(self.api.access), self.nodes, ImagesConfig()))
@@ -112,6 +120,34 @@ def test_node_gets_the_newest_tag_of_its_architecture_unless_it_has_the_tag(clus
     for architecture, present, expected in (("amd64", (), [new]), ("arm64", (), [arm]), ("arm64", (SHOP,), [])):
         selected = b"".join(select_images(io.BytesIO(content), architecture, without=present))
         assert (len(selected), read_index(selected)) == (len(content), [(SHOP, image["digest"]) for image in expected])
+
+
+@pytest.mark.parametrize("user", ["CronJob", "Deployment", "StatefulSet", "DaemonSet", "pod that cannot pull"])
+def test_image_that_no_pod_runs_is_taken_from_any_node(cluster: Cluster, user: str) -> None:
+    """After a restore without the registry, the next backup is the only copy of such an image."""
+    shop = cluster.blobs.add_image(BASE)
+    cluster.add_node("w1", {})
+    cluster.add_node("w2", {SHOP: shop})
+    if " " in user:
+        cluster.api.add(PODS, {**running_pod("w1", SHOP, DIGEST), "status": {"phase": "Pending"}})
+    else:
+        cluster.declare(user, SHOP)
+    content, details = cluster.back_up()
+    assert (read_index(content), details.digests, details.warnings) == ([(SHOP, shop["digest"])], {}, [])
+
+
+def test_image_that_no_node_has_is_reported_within_limits(cluster: Cluster) -> None:
+    cluster.add_node("w1", {})
+    cluster.declare("CronJob", ADMIN, "nginx", f"a.example/{'long' * 1000}")
+    assert cluster.back_up()[1].warnings == [f"the image {ADMIN} is not saved: no node has it"]
+    cluster.declare("Deployment", *(f"z.example/{number}" for number in range(1000)))
+    assert len(cluster.back_up()[1].not_saved) == 100
+
+
+def test_running_image_is_not_replaced_by_what_another_node_has_under_its_tag(cluster: Cluster) -> None:
+    cluster.add_node("w1", {SHOP: cluster.blobs.add_image({"outdated": b""})})
+    cluster.run("unreachable", SHOP, {"digest": DIGEST})
+    assert cluster.back_up()[1].not_saved == {SHOP: "no SSH access configured for node unreachable"}
 
 
 def test_node_gets_no_index_from_an_archive_with_a_wrong_checksum(cluster: Cluster) -> None:
