@@ -70,6 +70,8 @@ class NodeImages:
         """Return the blobs of an image. Of an index, a node has only the manifests for its own platform."""
         if name not in self.images:
             raise SourceFailed(f"{self.node.name} no longer has it")
+        if name.partition("@")[2] not in {"", self.images[name].digest}:
+            raise SourceFailed(f"{self.node.name} has another image under this digest")
         content, pending = ImageContent({}, {}), [self.images[name].digest]
         while pending and len(content.documents) < _MAX_DOCUMENTS:
             digest = pending.pop()

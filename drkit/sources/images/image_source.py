@@ -55,7 +55,7 @@ def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
     uses: defaultdict[str, ImageUse] = defaultdict(ImageUse)
     for path, keys in _POD_SPEC_BY_LIST.items():
         for obj in list_if_served(api, path):
-            spec, created = fields.mapping(obj, *keys), fields.text(obj, "metadata", "creationTimestamp")
+            spec, created = fields.mapping(obj, *keys), _creation_time(obj)
             node, is_active = fields.text(spec, "nodeName"), fields.text(obj, "status", "phase") not in _ENDED
             for container, digest in _list_containers(obj, spec):
                 use = uses[full_image_name(fields.text(container, "image"))]
@@ -66,6 +66,12 @@ def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
                     use.started[node] = max(created, use.started.get(node, ""))
                     use.is_running |= is_active
     return dict(uses)
+
+
+def _creation_time(pod: Object) -> str:
+    """Rank a static pod as the oldest: a node can create one for any image at any time."""
+    is_static = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
+    return "" if is_static else fields.text(pod, "metadata", "creationTimestamp")
 
 
 def _list_containers(obj: Object, spec: Object) -> Iterator[tuple[Object, str]]:

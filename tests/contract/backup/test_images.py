@@ -182,6 +182,20 @@ def test_hostile_or_incomplete_image_costs_only_itself(cluster: Cluster) -> None
     assert f"the image {ADMIN} is not saved: w1 has only its unpacked layers" in details.warnings[-1]
 
 
+def test_worker_cannot_replace_an_image_of_another_node_or_one_named_by_digest(cluster: Cluster) -> None:
+    shop, admin, forged = (cluster.blobs.add_image({name: b""}) for name in ("shop", "admin", "forged"))
+    by_digest = f"registry.example/admin@{admin['digest']}"
+    cluster.add_node("s1", {SHOP: shop, by_digest: admin})
+    cluster.run("s1", SHOP, shop)
+    cluster.run("s1", by_digest, admin)
+    cluster.add_node("w1", {SHOP: forged, by_digest: forged})
+    cluster.run("w1", by_digest, admin, "2030-01-01T00:00:00Z")
+    static = running_pod("w1", SHOP, forged["digest"], "2030-01-01T00:00:00Z")
+    static["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "any"}
+    cluster.api.add(PODS, static)
+    assert dict(read_index(cluster.back_up()[0])) == {SHOP: shop["digest"], by_digest: admin["digest"]}
+
+
 def test_damaged_layer_is_not_stored(cluster: Cluster) -> None:
     shop = cluster.blobs.add_image(BASE)
     cluster.blobs.contents[json.loads(cluster.blobs.contents[shop["digest"]])["layers"][0]["digest"]] = b"rotten"
