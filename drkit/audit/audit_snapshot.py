@@ -78,6 +78,7 @@ class AuditSnapshot(ClusterView):
         patches: the result of ``drkit harden --plan`` for each declared patch.
         sources: the names of the sources that are backed up.
         images: which container images backups save.
+        saved_images: the full names of those in the newest backup.
         vault_locations: the provider or host of each vault.
         connections: name, host and port of each database that is configured by a connection string.
         unknown: the optional parts that are unavailable, each with the reason.
@@ -97,6 +98,7 @@ class AuditSnapshot(ClusterView):
     patches: tuple[PatchResult, ...] = ()
     sources: tuple[str, ...] = ()
     images: ImagesConfig = field(default_factory=ImagesConfig)
+    saved_images: frozenset[str] = frozenset()
     vault_locations: tuple[str, ...] = ()
     connections: tuple[tuple[str, str, int], ...] = ()
     unknown: Mapping[str, str] = field(default_factory=dict)

@@ -48,7 +48,8 @@ from drkit.providers.hetzner.project import (
     target_matches,
 )
 from drkit.providers.power_control import BalancerCheck
-from drkit.vault.points.catalog import Catalog, read_catalog
+from drkit.sources.kinds import saved_images
+from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.vault.site import Site
 
 _POSTGRES_PORT: Final = 5432
@@ -195,7 +196,15 @@ def _with_backups(snapshot: AuditSnapshot, site: Site) -> AuditSnapshot:
     if catalog.problems:
         return snapshot.with_unknown([BACKUPS], "; ".join(problem.message for problem in catalog.problems))
     status = assess_recoverability(config, catalog, snapshot.taken, None)
-    return replace(snapshot, sources=tuple(source.source for source in status.sources if not source.removed))
+    points = {source.source: source.point for source in status.sources if not source.removed}
+    snapshot = replace(snapshot, sources=tuple(points))
+    if not (point := points.get("images")):
+        return snapshot
+    try:
+        descriptor = open_descriptor(catalog.find(point), site.vaults, site.verifier)
+    except DrkitError as error:
+        return snapshot.with_unknown([BACKUPS], error.message)
+    return replace(snapshot, saved_images=saved_images(entry for entry in descriptor.sources if entry.ok))
 
 
 def _dsn_endpoints(config: Config) -> Iterable[tuple[str, str, int]]:

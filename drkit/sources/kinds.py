@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -60,6 +60,11 @@ def find_kind(name: str) -> SourceKind[Any]:
 def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
     """Return the kind of a live or a stored source."""
     return find_kind(source.kind)
+
+
+def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
+    """Return the full names of the container images that these sources have."""
+    return frozenset(name for entry in entries for name in kind_of(entry).saved_images(entry))
 
 
 def discover_sources(call: DiscoveryCall) -> list[Source]:

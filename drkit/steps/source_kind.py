@@ -233,6 +233,10 @@ class SourceKind(Generic[D]):
 
         return Restorer()
 
+    def saved_images(self, entry: SourceEntry) -> Collection[str]:
+        """Return the full names of the container images that a restore of the source gives to the nodes."""
+        return ()
+
     def is_namespaced(self, source: str) -> bool:
         """Return whether the name of a source is ``KIND/NAMESPACE/…``."""
         return False

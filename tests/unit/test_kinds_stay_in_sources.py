@@ -12,7 +12,7 @@ NAMED_BY_THE_USER = {
     ("cli/backup.py", "manifests"): "the argument of drkit backup",
     ("common/config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
     ("common/config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
-    ("audit/rules/data_loss.py", "images"): "the source that a rule tells the user to back up",
+    ("audit/collect_snapshot.py", "images"): "the source that a rule tells the user to back up",
 }
 OTHER_MEANINGS = {
     ("common/config/model.py", "volumes"): "a key of drkit.yaml",

@@ -7,7 +7,7 @@ from typing import Final
 
 from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, pod_fix, runbook_path
-from drkit.cluster.image_names import image_registry, is_saved_image
+from drkit.cluster.image_names import full_image_name, image_registry, is_saved_image
 from drkit.cluster.views.postgres_views import CLUSTER_LABEL
 from drkit.cluster.views.workload_views import ContainerView, WorkloadView
 from drkit.common.values import Ref
@@ -64,8 +64,9 @@ def _check_image_copy(
 ) -> Iterator[AuditFinding]:
     if not is_saved_image(snapshot.images, container.image):
         reason, fix = "images.skip excludes it", Fix("push it to a registry elsewhere, or remove it from images.skip")
-    elif "images" not in snapshot.sources:
-        reason, fix = "no backup has saved it", Fix("back the cluster up", commands=("drkit backup cluster",))
+    elif full_image_name(container.image) not in snapshot.saved_images:
+        reason = "the newest backup does not have it"
+        fix = Fix("back the cluster up; a warning says why an image is not saved", commands=("drkit backup cluster",))
     elif container.image_pull_policy == "Always":
         reason = "with imagePullPolicy: Always the saved copy is not used"
         policy = {key: [{"name": container.name, "imagePullPolicy": "IfNotPresent"}]}

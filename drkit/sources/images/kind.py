@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
@@ -47,6 +47,9 @@ class Images(SourceKind[ImageDetails]):
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         return diff_mappings(new.name, "", self._digests(old), self._digests(new))
+
+    def saved_images(self, entry: SourceEntry) -> Collection[str]:
+        return self.details.of(entry).saved
 
     def _digests(self, entry: SourceEntry) -> dict[str, str]:
         return {name: " ".join(digests) for name, digests in self.details.of(entry).digests.items()}

@@ -6,13 +6,18 @@ import io
 import json
 import tarfile
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.collect_snapshot import _with_backups
+from drkit.audit.rules.data_loss import _check_own_registry
 from drkit.cluster.image_names import full_image_name, is_saved_image
 from drkit.cluster.kube.client import connect
+from drkit.cluster.views.workload_views import DeploymentView
 from drkit.common.config.image_section import ImagesConfig
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.sources.images.details import ImageDetails
@@ -25,6 +30,8 @@ from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.kube.command_pod import PODS
 from tests.support.lab.node_access import read_source
 from tests.support.oci_images import Descriptor, ImageBlobs, running_pod, write_containerd
+from tests.support.security.simulation import Simulation
+from tests.support.vault.engines import run_backup, site_of
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.volume_site import NODES
 
@@ -203,3 +210,18 @@ def test_damaged_layer_is_not_stored(cluster: Cluster) -> None:
     cluster.run("w1", SHOP, shop)
     with pytest.raises(SourceFailed, match="is damaged"):
         cluster.back_up()
+
+
+def test_audit_reports_each_image_of_the_own_registry_that_the_backup_does_not_have(
+    cluster: Cluster, simulation: Simulation
+) -> None:
+    saved, unsaved = "localhost:30500/shop", "localhost:30500/admin"
+    cluster.add_node("w1", {full_image_name(saved): cluster.blobs.add_image(BASE)})
+    cluster.declare("Deployment", saved, unsaved)
+    api, config, vaults = connect(cluster.api.access), simulation.config, simulation.vaults
+    run_backup(config, vaults, [ImageSource(api, cluster.nodes, ImagesConfig(), vaults=list(vaults))])
+    site = site_of(config, vaults)
+    snapshot = _with_backups(AuditSnapshot(taken=datetime.now(UTC)).read(api, [DeploymentView]), site)
+    assert [finding.message for finding in _check_own_registry(snapshot)] == [
+        f"the only source of {unsaved} is inside the cluster: the newest backup does not have it"
+    ]

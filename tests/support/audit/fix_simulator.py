@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from drkit.audit.rules.rule import Fix
+from drkit.cluster.image_names import full_image_name
 from tests.support.audit.reference_cluster import PLANS, POLICIES, SampleCluster
 
 KINDS: Final = {
@@ -246,7 +247,8 @@ def _taint(snapshot: SampleCluster, names: list[str], _: Mapping[str, str]) -> N
 
 
 def _back_up_cluster(snapshot: SampleCluster, _names: list[str], _flags: Mapping[str, str]) -> SampleCluster:
-    return replace(snapshot, sources=(*snapshot.sources, "images"))
+    images = (container.image for workload in snapshot.workloads for container in workload.containers)
+    return replace(snapshot, saved_images=frozenset(map(full_image_name, images)))
 
 
 _VERBS: Final[Mapping[tuple[str, ...], Callable[..., SampleCluster | None]]] = {

@@ -231,7 +231,7 @@ CASES = [
         "image-only-in-cluster",
         (APP,),
         container("docfast", image="10.0.0.3:5000/docfast", imagePullPolicy="Always"),
-        change_snapshot=with_facts(sources=("images",)),
+        change_snapshot=with_facts(saved_images=frozenset({"10.0.0.3:5000/docfast:latest"})),
     ),
     Case("no-firewall", ("server k3s-mgr",), project=lambda project: project["firewalls"][0]["applied_to"].pop(0)),
     Case("api-open-to-the-world", ("server k3s-mgr",), project=open_port("6443")),
