@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import json
+import shlex
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
+from drkit.cluster.image_names import full_image_name
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_items
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.common.text_format import join_truncated, printable
+from drkit.common.text_format import first_lines, join_truncated, printable
 from drkit.common.waiting import poll
+from drkit.sources.kinds import saved_images
 from drkit.steps.step import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi
 
@@ -22,9 +26,11 @@ _PULL_WAIT_SECONDS = 10.0
 _PULL_POLL_SECONDS = 0.5
 _MAX_LISTED_PODS = 5
 _MAX_LINE_CHARS = 600
-_PULL_HINT = (
-    "push the image again or fix the pull secret; Kubernetes retries by itself;"
-    " an image that the backup has saved needs imagePullPolicy: IfNotPresent"
+_MAX_COMMANDS, _MAX_COMMAND_CHARS = 50, 2000
+_PULL_HINT = "push the image again or fix the pull secret; Kubernetes retries by itself"
+_POLICY_HINT = (
+    "to use the saved images, run this against the target's cluster;"
+    " revert it once the registry is back, or a new image under the same tag is not pulled:"
 )
 
 
@@ -36,16 +42,20 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
     except DrkitError as error:
         if error.transient or process.is_stopping():
             raise
-        if failures := _find_pull_failures(call.context, seconds=0):
+        pods = _read_pods(call.context, seconds=0)
+        if failures := describe_pull_failures(pods):
             error.message = "\n".join((error.message, *failures))
-            error.hint = "\n".join(filter(None, (error.hint, _PULL_HINT)))
+            error.hint = "\n".join(filter(None, (error.hint, _PULL_HINT, _describe_policy_fix(pods, call.context))))
         raise
     if call.step == call.context.plan.steps[-1]:
-        for failure in _find_pull_failures(call.context, seconds=_PULL_WAIT_SECONDS):
+        pods = _read_pods(call.context, seconds=_PULL_WAIT_SECONDS)
+        for failure in describe_pull_failures(pods):
             call.warn(f"{failure}; {_PULL_HINT}")
+        if fix := _describe_policy_fix(pods, call.context):
+            call.warn(fix)
 
 
-def _find_pull_failures(context: RestoreContext, *, seconds: float) -> list[str]:
+def _read_pods(context: RestoreContext, *, seconds: float) -> list[Object]:
     is_rebuild, namespaces = context.plan.mode.is_rebuild, context.plan.namespaces
 
     def list_pods(api: KubeApi) -> list[Object]:
@@ -55,8 +65,7 @@ def _find_pull_failures(context: RestoreContext, *, seconds: float) -> list[str]
     # A diagnosis must neither hide the step's own error nor fail a finished restore.
     with suppress(DrkitError, process.DeadlineExceeded):
         if (is_rebuild or namespaces) and (api := context.shared(AdminApi).diagnostic_api()):
-            pods = poll(partial(list_pods, api), until=_have_settled, seconds=seconds, interval=_PULL_POLL_SECONDS)
-            return describe_pull_failures(pods)
+            return poll(partial(list_pods, api), until=_have_settled, seconds=seconds, interval=_PULL_POLL_SECONDS)
     return []
 
 
@@ -79,6 +88,48 @@ def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
     )
     # Image names and registry messages are untrusted.
     return [printable(line)[:_MAX_LINE_CHARS] for line in lines]
+
+
+def _describe_policy_fix(pods: Iterable[Object], context: RestoreContext) -> str:
+    """Return the commands for the workloads that have a saved image, and wait for its registry all the same.
+
+    drkit does not run them: the registry may only be slow to start, and the change would outlast the outage.
+    """
+    saved, commands = saved_images(context.sources.values()), set()
+    for pod in pods:
+        failed = (image for image, reason, _ in _waiting_containers(pod) if reason in _PULL_FAILURE_REASONS)
+        if not saved.isdisjoint(map(full_image_name, failed)):
+            commands.add(_policy_command(pod, saved))
+    lines = sorted(printable(command) for command in commands if 0 < len(command) <= _MAX_COMMAND_CHARS)
+    return "\n".join([_POLICY_HINT, *first_lines(lines, _MAX_COMMANDS)]) if lines else ""
+
+
+def _policy_command(pod: Object, saved: Collection[str]) -> str:
+    changes: dict[str, list[Object]] = {}
+    for key in ("initContainers", "containers"):
+        for container in fields.items(pod, "spec", key):
+            is_saved = full_image_name(fields.text(container, "image")) in saved
+            if is_saved and fields.text(container, "imagePullPolicy") == "Always":
+                changes.setdefault(key, []).append({"name": container["name"], "imagePullPolicy": "IfNotPresent"})
+    if not changes or not (workload := _workload_of(pod)):
+        return ""
+    kubectl = ("kubectl", "-n", fields.namespace(pod))
+    patch = json.dumps({"spec": {"template": {"spec": changes}}}, separators=(",", ":"))
+    command = shlex.join((*kubectl, "patch", workload, "-p", patch))
+    if workload.startswith("statefulset/"):  # its controller does not replace a pod that has never been ready
+        return f"{command} && {shlex.join((*kubectl, 'delete', f'pod/{fields.name(pod)}'))}"
+    return command
+
+
+def _workload_of(pod: Object) -> str:
+    """Return the pod's Deployment, StatefulSet or DaemonSet as kubectl names it; empty if it has none."""
+    for owner in fields.items(pod, "metadata", "ownerReferences"):
+        kind, name = fields.text(owner, "kind"), fields.text(owner, "name")
+        if kind == "ReplicaSet" and (suffix := fields.labels(pod).get("pod-template-hash")):
+            return f"deployment/{name.removesuffix(f'-{suffix}')}"
+        if kind in {"StatefulSet", "DaemonSet"}:
+            return f"{kind.lower()}/{name}"
+    return ""
 
 
 def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:

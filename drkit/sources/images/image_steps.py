@@ -63,7 +63,7 @@ def _describe_needed_registries(details: ImageDetails) -> Iterable[str]:
     if details.always_pulled:
         yield (
             f"pods with imagePullPolicy: Always ignore the saved {join_truncated(details.always_pulled, _MAX_LISTED)};"
-            " if the registry is gone, change the policy to IfNotPresent"
+            " if the registry is gone, they need IfNotPresent, and the restore prints the commands"
         )
 
 

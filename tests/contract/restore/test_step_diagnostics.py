@@ -77,6 +77,33 @@ def test_step_that_fails_waiting_lists_the_failed_pulls(api: MemoryApi) -> None:
     assert excinfo.value.message.splitlines() == ["no primary after 600 s", MIGRATE, WEB]
 
 
+def test_workload_that_ignores_its_saved_image_gets_the_command_that_starts_it(api: MemoryApi) -> None:
+    for name, kind, owner, image in (
+        ("site-5d8-a", "ReplicaSet", "site-5d8", "r.example/site"),
+        ("site-5d8-b", "ReplicaSet", "site-5d8", "r.example/site"),
+        ("db-0", "StatefulSet", "db; reboot", "r.example/site"),
+        ("lost-5d8-a", "ReplicaSet", "lost-5d8", "r.example/not-saved"),
+    ):
+        owners = [{"kind": kind, "name": owner, "controller": True}]
+        metadata = {"namespace": "shop", "name": name, "ownerReferences": owners}
+        spec = {"containers": [{"name": "app", "image": image, "imagePullPolicy": "Always"}]}
+        status = {"containerStatuses": [{"image": image, "state": {"waiting": {"reason": "ErrImagePull"}}}]}
+        labels = {"labels": {"pod-template-hash": "5d8"}}
+        api.put(stale_objects.PODS, {"metadata": metadata | labels, "spec": spec, "status": status})
+    images = source("images", details={"saved": {"r.example/site:latest": ["amd64"]}})
+    runner = StepRunner(PLAN, [images], api=connect(api.access))
+    with pytest.raises(RestoreFailed) as excinfo:
+        run_step(runner, 0, times_out=True)
+    patch = '{"spec":{"template":{"spec":{"containers":[{"name":"app","imagePullPolicy":"IfNotPresent"}]}}}}'
+    commands = [
+        f"kubectl -n shop patch deployment/site -p '{patch}'",
+        f"kubectl -n shop patch 'statefulset/db; reboot' -p '{patch}' && kubectl -n shop delete pod/db-0",
+    ]
+    assert excinfo.value.hint.splitlines()[-2:] == sorted(commands)
+    run_step(runner, 1)
+    assert runner.texts("warning")[-1].splitlines()[1:] == sorted(commands)
+
+
 def test_unreachable_api_does_not_hide_the_error_of_a_step() -> None:
     def unreachable() -> None:
         raise KubeUnreachable("connection refused")
