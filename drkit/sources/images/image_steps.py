@@ -22,7 +22,7 @@ from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import LabelNodes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.restorer import Restorer
-from drkit.steps.step import Step, StepCall
+from drkit.steps.step import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.cluster_nodes import connect_target_node
 from drkit.target.machines import TargetMachines, kubernetes_architecture
@@ -34,7 +34,9 @@ _PARALLEL_NODES = 3
 _MAX_LISTED = 5
 _STAGE_SCRIPT = """
 umask 077
-mkdir -p "${1%/*}" && cat >"$2" && [ "$(wc -c <"$2")" -eq "$3" ] && mv -f "$2" "$1"
+mkdir -p "${1%/*}" && cat >"$2" && [ "$(wc -c <"$2")" -eq "$3" ] && mv -f "$2" "$1" && exit
+rm -f "$2"
+exit 1
 """
 _IMPORT_COMMAND = ("sh", "-c", "k3s ctr images import - >/dev/null")
 
@@ -52,7 +54,8 @@ class ImageRestorer(Restorer):
                 continue
             if draft.mode.is_rebuild:
                 _stage_before_pods(draft)
-                draft.add(RestorePhase.NODES, ImportImages(), LabelNodes().id)
+                removed = draft.add(RestorePhase.NODES, RemoveStagedImages(), LabelNodes().id)
+                draft.add(RestorePhase.NODES, ImportImages(), removed)
             elif source.name in draft.selected:
                 draft.add(RestorePhase.NODES, ImportImages())
 
@@ -86,12 +89,27 @@ class StageImages(Step):
         machines = call.context.shared(TargetMachines)
 
         def stage(name: str) -> None:
-            path, node = _staged_path(call, name), machines.node(name)
-            # k3s also imports a file that appears while it runs, so the partial one stays outside that directory.
-            argv = ["sh", "-c", _STAGE_SCRIPT, "sh", path, f"{path.rpartition('/')[0]}.drkit", str(call.source.size)]
+            node = machines.node(name)
+            argv = ["sh", "-c", _STAGE_SCRIPT, "sh", *_staged_paths(call, name), str(call.source.size)]
             _send(call, node, argv, kubernetes_architecture(run_script(node, "uname -m").strip()))
 
         _on_each(stage, list(machines.planned))
+
+
+class RemoveStagedImages(Step):
+    """Has no source, so that it also runs in a restore that has given up the images."""
+
+    action = "unstage-images"
+    title = "remove the file with the container images from every machine"
+    category = StepCategory.CLUSTER
+
+    def run(self, call: StepCall) -> None:
+        machines = call.context.shared(TargetMachines)
+
+        def remove(name: str) -> None:
+            run_script(machines.node(name), 'rm -f -- "$@"', *_staged_paths(call, name))
+
+        _on_each(remove, list(machines.planned))
 
 
 class ImportImages(Step):
@@ -105,7 +123,6 @@ class ImportImages(Step):
     def run(self, call: StepCall) -> None:
         saved, machines = ImageDetails.of(call.source).saved, call.context.shared(TargetMachines)
         architectures = {view.name: view.architecture for view in NodeView.read_all(admin_api(call))}
-        staged = {node: _staged_path(call, name) for name, node in machines.node_names().items()}
 
         def import_on(name: str) -> None:
             expected = {image for image, own in saved.items() if architectures[name] in own}
@@ -113,21 +130,20 @@ class ImportImages(Step):
                 node = connect_target_node(name, call, stack)
                 if node is None:
                     raise RestoreFailed(f"no SSH access configured for node {name}")
-                if name in staged:
-                    run_script(node, 'rm -f -- "$1"', staged[name])
                 if expected - (present := NodeImages(node).images.keys()):
                     _send(call, node, _IMPORT_COMMAND, architectures[name], present)
                     if missing := sorted(expected - NodeImages(node).images.keys()):
                         raise RestoreFailed(f"{name} did not import {join_truncated(missing, _MAX_LISTED)}")
 
-        _on_each(import_on, list(staged or architectures))
+        _on_each(import_on, list(machines.node_names().values() or architectures))
         if unusable := [image for image, own in saved.items() if set(own).isdisjoint(architectures.values())]:
             call.warn(f"saved only for another CPU architecture: {join_truncated(unusable, _MAX_LISTED)}")
 
 
-def _staged_path(call: StepCall, machine: str) -> str:
-    settings = call.context.shared(NodeSetups).for_node(machine).settings
-    return f"{settings.data_directory}/agent/images/drkit-restore.tar"
+def _staged_paths(call: StepCall, machine: str) -> tuple[str, str]:
+    """Return the paths of the complete and the partial file. k3s also imports a file that appears while it runs."""
+    directory = call.context.shared(NodeSetups).for_node(machine).settings.data_directory
+    return f"{directory}/agent/images/drkit-restore.tar", f"{directory}/agent/images.drkit"
 
 
 def _send(call: StepCall, node: Node, argv: Sequence[str], architecture: str, without: Collection[str] = ()) -> None:
