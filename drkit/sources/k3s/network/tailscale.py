@@ -30,6 +30,7 @@ MAX_KEY_AGE = timedelta(days=90)
 _AUTH_KEY = re.compile(r"tskey-auth-([A-Za-z0-9]+)-.+")
 _OAUTH_PREFIX = "tskey-client-"
 _JOIN_KEY = re.compile(r"(?<=joinKey=)[^,\s]*")
+_TAGS = re.compile(r"-advertise-tags[= ](\S+)")
 _REQUEST_SECONDS = 15.0
 
 
@@ -44,6 +45,12 @@ class TailscaleLogin:
     key: str = field(repr=False)
     control_server: str = ""
     extra_arguments: tuple[str, ...] = ()
+
+    @property
+    def tags(self) -> str:
+        """The value of ``--advertise-tags``."""
+        match = _TAGS.search(" ".join(self.extra_arguments))
+        return match[1] if match else ""
 
     @property
     def expires(self) -> bool:
@@ -83,6 +90,8 @@ def find_key_problem(login: TailscaleLogin, api_token: str, *, machines: int, no
     Raises:
         KeyNotChecked: Tailscale cannot be asked, or does not answer.
     """
+    if login.key.startswith(_OAUTH_PREFIX) and not login.tags:
+        return "an OAuth client needs --advertise-tags, which is not among the extraArgs of the backed-up vpn-auth"
     if login.control_server or "baseURL=" in login.key:
         raise KeyNotChecked("it belongs to another control server")
     if login.key.startswith(_OAUTH_PREFIX):

@@ -110,15 +110,17 @@ class JoinTailnet(Step):
         token, section = context.target.tailscale.api_token, f"targets.{context.plan.target}.tailscale"
         logins = {} if _has_joined(context) else _logins(context)
         api_token = secrets.fetch(token, f"{section}.api_token") if token and logins else ""
-        for login, machines in Counter(logins.values()).items():
-            machine = next(name for name in logins if logins[name] == login)
+        users, now, unchecked = Counter(login.key for login in logins.values()), SystemClock().now(), []
+        one_per_key = {(login.key, login.tags): machine for machine, login in logins.items()}
+        for machine in one_per_key.values():
+            login = logins[machine]
             try:
-                reason = tailscale.find_key_problem(login, api_token, machines=machines, now=SystemClock().now())
+                if reason := tailscale.find_key_problem(login, api_token, machines=users[login.key], now=now):
+                    raise _unusable_key(context, machine, reason)
             except tailscale.KeyNotChecked as error:
-                context.reporter.warn(f"the Tailscale key of {machine} cannot be checked in advance: {error.message}")
-                return
-            if reason:
-                raise _unusable_key(context, machine, reason)
+                unchecked.append(f"the Tailscale key of {machine} cannot be checked in advance: {error.message}")
+        if unchecked:
+            context.reporter.warn(unchecked[0])
 
     def run(self, call: StepCall) -> JoinedTailnet:
         context, logins = call.context, _logins(call.context)
@@ -146,7 +148,7 @@ def _logins(context: RestoreContext) -> dict[str, TailscaleLogin]:
 
 
 def _key_hint(context: RestoreContext) -> str:
-    return f"create a reusable key or an OAuth client, and set targets.{context.plan.target}.tailscale.auth_key"
+    return f"create a reusable auth key, and set targets.{context.plan.target}.tailscale.auth_key"
 
 
 def _unusable_key(context: RestoreContext, machine: str, reason: str) -> PreflightFailed:
