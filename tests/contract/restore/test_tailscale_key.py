@@ -20,7 +20,7 @@ from drkit.cluster import k3s
 from drkit.common.errors import PreflightFailed
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.network import tailscale
-from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
+from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
@@ -131,3 +131,12 @@ def test_key_that_works_or_cannot_be_checked_stops_nothing(tmp_path: Path, secre
     runner.preflight()
     warnings = cast("Any", runner.context.reporter).notes
     assert [warning in text for text in warnings] == [True] * bool(warning)
+
+
+def test_agent_without_backed_up_files_joins_the_tailnet_of_its_server(tmp_path: Path) -> None:
+    """Otherwise it cannot reach the address through which it joins the cluster."""
+    options = "controlServerURL=https://vpn.example,extraArgs=--hostname=s0 --advertise-tags tag:k3s"
+    agent = plan_for(tmp_path, f"tskey-own,{options}", "").context.shared(NodeSetups).old_nodes()["b"]
+    assert tailscale.find_login(agent.files) == tailscale.TailscaleLogin(
+        key="tskey-own", control_server="https://vpn.example", extra_arguments=("--advertise-tags=tag:k3s",)
+    )

@@ -5,6 +5,7 @@ See tailscale.com/kb/1085/auth-keys, tailscale.com/kb/1215/oauth-clients and tai
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -74,6 +75,14 @@ def find_login(files: Mapping[str, NodeFile]) -> TailscaleLogin | None:
                     extra_arguments=tuple(extra.split()),
                 )
     return None
+
+
+def agent_files(login: TailscaleLogin) -> dict[str, NodeFile]:
+    """Return a configuration with another node's key. Its name, routes and other arguments stay with that node."""
+    options = {"name": "tailscale", "joinKey": login.key, "controlServerURL": login.control_server}
+    options["extraArgs"] = login.tags and f"--advertise-tags={login.tags}"
+    vpn_auth = ",".join(f"{name}={value}" for name, value in options.items() if value)
+    return {k3s.CONFIG: NodeFile(f"vpn-auth: {json.dumps(vpn_auth)}\n".encode())}
 
 
 def with_key(vpn_auth: str, key: str) -> str:

@@ -122,6 +122,10 @@ class NodeSetups:
                 sources = {step.source for step in steps if step.source}
                 with ThreadPoolExecutor(_PARALLEL_READS, "files") as pool:
                     archives = dict(zip(sources, pool.map(self._read_archive, sources), strict=True))
+                # A machine without files must be in the tailnet to join. It gets an agent's key if there is one.
+                donors = (step for step in reversed(steps) if step.source)
+                if login := next(filter(None, (tailscale.find_login(archives[step.source]) for step in donors)), None):
+                    archives[""] = tailscale.agent_files(login)
                 self._old_nodes = {
                     step.machine.name: find_predecessor(step, topology, archives.get(step.source, {})) for step in steps
                 }
