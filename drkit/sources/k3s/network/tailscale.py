@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from http import HTTPStatus
+from ipaddress import ip_network
 from typing import Any
 
 import urllib3
@@ -25,6 +26,7 @@ from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 
 API_URL = "https://api.tailscale.com/api/v2"
 INTERFACE = "tailscale0"
+ADDRESSES = ip_network("100.64.0.0/10")
 SETTINGS = ("vpn-auth", "vpn-auth-file")
 MAX_KEY_AGE = timedelta(days=90)
 """The longest lifetime of an auth key. The secret of an OAuth client does not expire."""

@@ -60,6 +60,11 @@ def mesh_files(interfaces: Iterable[MeshInterface]) -> dict[str, NodeFile]:
     return {f"/etc/wireguard/{interface.name}.conf": NodeFile(interface.config.encode()) for interface in interfaces}
 
 
+def tunnel_addresses(files: Mapping[str, NodeFile]) -> set[str]:
+    """Return the addresses of all WireGuard interfaces of a host."""
+    return {address.partition("/")[0] for _, config in _find_configs(files) for address in _values(config, "Address")}
+
+
 def _find_configs(files: Mapping[str, NodeFile]) -> Iterator[tuple[str, str]]:
     for path, file in sorted(files.items()):
         if match := CONFIG_PATH.fullmatch(path):

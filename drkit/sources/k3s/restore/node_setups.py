@@ -6,6 +6,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from ipaddress import ip_address
 from typing import Any
 
 from drkit.cluster import k3s
@@ -18,7 +19,7 @@ from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdHostDetai
 from drkit.sources.k3s.etcd_hosts.etcd_settings import RestoredEtcd, ensure_authority
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.network import tailscale
-from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh_files, rewrite_mesh
+from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh_files, rewrite_mesh, tunnel_addresses
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings, find_cluster_token, find_old_node
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
@@ -27,7 +28,7 @@ from drkit.steps.request import RestoreMode
 from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
 from drkit.target.admin_api import ConfiguredApi
-from drkit.target.machines import NewNode, TargetMachines
+from drkit.target.machines import NewNode, TargetMachines, ip_family
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -79,6 +80,8 @@ class WriteNodeFiles(MachineStep):
         install_k3s.write_node_files(self.node(call), setup)
         for message in setup.notes:
             call.note(message)
+        if vpn := call.context.shared(NodeSetups).lost_vpn(self.machine.name):
+            call.warn(f"the old nodes talked through {vpn}, and the new ones do not: VXLAN between them is unencrypted")
         return ConfiguredApi(kubeconfig=setup.kubeconfig) if self.machine == call.context.plan.machines[0] else None
 
 
@@ -210,6 +213,17 @@ class NodeSetups:
                 machines = {name: created.node for name, created in self._machines.created.items()}
                 self._mesh = rewrite_mesh(files, machines)
             return self._mesh
+
+    def lost_vpn(self, name: str) -> str:
+        """Return the VPN in which the old node had its address, if the machine talks to the others without it."""
+        old = self.old_nodes()[name]
+        if len(self._planned) == 1 or self._in_vpn(name) != self._machines.machine(name):
+            return ""
+        if not tunnel_addresses(old.files).isdisjoint(old.internal):
+            return "WireGuard"
+        # The topology has no TUN devices. Providers use Tailscale's range too, but on other interfaces.
+        addresses = () if old.interface else map(ip_address, filter(ip_family, old.internal))
+        return "Tailscale" if any(address in tailscale.ADDRESSES for address in addresses) else ""
 
     def etcd(self) -> RestoredEtcd:
         """Return the external etcd of a plan that has members for one."""
