@@ -24,6 +24,7 @@ from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.restore.step_runner import StepRunner, make_config, make_plan
 from tests.support.vault.memory_vault import MemoryVault, store_source
@@ -66,7 +67,8 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def plan_for(directory: Path, *logins: str, days_later: int = 0, **secrets: str) -> StepRunner:
     """Back up a node for each login, and plan two machines like the first and the last. An empty one has no backup."""
-    vaults, sources = {"cluster": MemoryVault("cluster")}, {}
+    vaults = {"cluster": MemoryVault("cluster")}
+    sources: dict[str, SourceEntry] = {}
     for login in filter(None, logins):
         options = login if "," in login else f"{login},extraArgs=--advertise-tags=tag:k3s"
         config = {k3s.CONFIG: "vpn-auth-file: /srv/vpn\n", "/srv/vpn": f"name=tailscale,joinKey={options}\n"}
