@@ -6,24 +6,32 @@ import io
 import json
 import tarfile
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.collect_snapshot import _with_backups
+from drkit.audit.rules.data_loss import _check_own_registry
 from drkit.cluster.image_names import full_image_name, is_saved_image
 from drkit.cluster.kube.client import connect
+from drkit.cluster.views.workload_views import DeploymentView
 from drkit.common.config.image_section import ImagesConfig
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.sources.images.details import ImageDetails
 from drkit.sources.images.image_source import ImageSource
 from drkit.sources.images.oci_archive import list_archived_images, select_images
+from drkit.sources.k3s.restore.stale_objects import WORKLOADS
 from drkit.vault.points.archive_reader import open_checked
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.kube.command_pod import PODS
 from tests.support.lab.node_access import read_source
 from tests.support.oci_images import Descriptor, ImageBlobs, running_pod, write_containerd
+from tests.support.security.simulation import Simulation
+from tests.support.vault.engines import run_backup, site_of
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.volume_site import NODES
 
@@ -36,7 +44,7 @@ class Cluster:
     def __init__(self, api: MemoryApi, directory: Path) -> None:
         self.api, self.directory, self.blobs = api, directory, ImageBlobs()
         self.nodes: list[DirectoryNode] = []
-        api.resources += [kind for kind in (PODS, NODES) if kind not in api.resources]
+        api.resources += [kind for kind in (PODS, NODES, *WORKLOADS) if kind not in api.resources]
 
     def add_node(self, name: str, images: Mapping[str, Descriptor], architecture: str = "amd64") -> Path:
         self.nodes.append(DirectoryNode(self.directory / name, {}))
@@ -45,6 +53,13 @@ class Cluster:
 
     def run(self, node: str, name: str, image: Descriptor, *created: str, **container: str) -> None:
         self.api.add(PODS, running_pod(node, name, image["digest"], *created, **container))
+
+    def declare(self, kind: str, *images: str) -> None:
+        """Add a workload that has no pods."""
+        spec: Descriptor = {"template": {"spec": {"containers": [{"name": "app", "image": name} for name in images]}}}
+        resource = next(resource for resource in WORKLOADS if resource.kind == kind)
+        spec = {"jobTemplate": {"spec": spec}} if kind == "CronJob" else spec
+        self.api.add(resource, {"metadata": {"namespace": "shop", "name": "idle"}, "spec": spec})
 
     def back_up(self) -> tuple[bytes, ImageDetails]:
         content, details = read_source(ImageSource(connect(self.api.access), self.nodes, ImagesConfig()))
@@ -114,6 +129,34 @@ def test_node_gets_the_newest_tag_of_its_architecture_unless_it_has_the_tag(clus
         assert (len(selected), read_index(selected)) == (len(content), [(SHOP, image["digest"]) for image in expected])
 
 
+@pytest.mark.parametrize("user", ["CronJob", "Deployment", "StatefulSet", "DaemonSet", "pod that cannot pull"])
+def test_image_that_no_pod_runs_is_taken_from_any_node(cluster: Cluster, user: str) -> None:
+    """After a restore without the registry, the next backup is the only copy of such an image."""
+    shop = cluster.blobs.add_image(BASE)
+    cluster.add_node("w1", {})
+    cluster.add_node("w2", {SHOP: shop})
+    if " " in user:
+        cluster.api.add(PODS, {**running_pod("w1", SHOP, DIGEST), "status": {"phase": "Pending"}})
+    else:
+        cluster.declare(user, SHOP)
+    content, details = cluster.back_up()
+    assert (read_index(content), details.digests, details.warnings) == ([(SHOP, shop["digest"])], {}, [])
+
+
+def test_image_that_no_node_has_is_reported_within_limits(cluster: Cluster) -> None:
+    cluster.add_node("w1", {})
+    cluster.declare("CronJob", ADMIN, "nginx", f"a.example/{'long' * 1000}")
+    assert cluster.back_up()[1].warnings == [f"the image {ADMIN} is not saved: no node has it"]
+    cluster.declare("Deployment", *(f"z.example/{number}" for number in range(1000)))
+    assert len(cluster.back_up()[1].not_saved) == 100
+
+
+def test_running_image_is_not_replaced_by_what_another_node_has_under_its_tag(cluster: Cluster) -> None:
+    cluster.add_node("w1", {SHOP: cluster.blobs.add_image({"outdated": b""})})
+    cluster.run("unreachable", SHOP, {"digest": DIGEST})
+    assert cluster.back_up()[1].not_saved == {SHOP: "no SSH access configured for node unreachable"}
+
+
 def test_node_gets_no_index_from_an_archive_with_a_wrong_checksum(cluster: Cluster) -> None:
     shop, vault = cluster.blobs.add_image(BASE), MemoryVault("cluster")
     cluster.add_node("w1", {SHOP: shop})
@@ -146,6 +189,20 @@ def test_hostile_or_incomplete_image_costs_only_itself(cluster: Cluster) -> None
     assert f"the image {ADMIN} is not saved: w1 has only its unpacked layers" in details.warnings[-1]
 
 
+def test_worker_cannot_replace_an_image_of_another_node_or_one_named_by_digest(cluster: Cluster) -> None:
+    shop, admin, forged = (cluster.blobs.add_image({name: b""}) for name in ("shop", "admin", "forged"))
+    by_digest = f"registry.example/admin@{admin['digest']}"
+    cluster.add_node("s1", {SHOP: shop, by_digest: admin})
+    cluster.run("s1", SHOP, shop)
+    cluster.run("s1", by_digest, admin)
+    cluster.add_node("w1", {SHOP: forged, by_digest: forged})
+    cluster.run("w1", by_digest, admin, "2030-01-01T00:00:00Z")
+    static = running_pod("w1", SHOP, forged["digest"], "2030-01-01T00:00:00Z")
+    static["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "any"}
+    cluster.api.add(PODS, static)
+    assert dict(read_index(cluster.back_up()[0])) == {SHOP: shop["digest"], by_digest: admin["digest"]}
+
+
 def test_damaged_layer_is_not_stored(cluster: Cluster) -> None:
     shop = cluster.blobs.add_image(BASE)
     cluster.blobs.contents[json.loads(cluster.blobs.contents[shop["digest"]])["layers"][0]["digest"]] = b"rotten"
@@ -153,3 +210,18 @@ def test_damaged_layer_is_not_stored(cluster: Cluster) -> None:
     cluster.run("w1", SHOP, shop)
     with pytest.raises(SourceFailed, match="is damaged"):
         cluster.back_up()
+
+
+def test_audit_reports_each_image_of_the_own_registry_that_the_backup_does_not_have(
+    cluster: Cluster, simulation: Simulation
+) -> None:
+    saved, unsaved = "localhost:30500/shop", "localhost:30500/admin"
+    cluster.add_node("w1", {full_image_name(saved): cluster.blobs.add_image(BASE)})
+    cluster.declare("Deployment", saved, unsaved)
+    api, config, vaults = connect(cluster.api.access), simulation.config, simulation.vaults
+    run_backup(config, vaults, [ImageSource(api, cluster.nodes, ImagesConfig(), vaults=list(vaults))])
+    site = site_of(config, vaults)
+    snapshot = _with_backups(AuditSnapshot(taken=datetime.now(UTC)).read(api, [DeploymentView]), site)
+    assert [finding.message for finding in _check_own_registry(snapshot)] == [
+        f"the only source of {unsaved} is inside the cluster: the newest backup does not have it"
+    ]

@@ -5,12 +5,14 @@ See tailscale.com/kb/1085/auth-keys, tailscale.com/kb/1215/oauth-clients and tai
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from http import HTTPStatus
+from ipaddress import ip_network
 from typing import Any
 
 import urllib3
@@ -24,12 +26,14 @@ from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 
 API_URL = "https://api.tailscale.com/api/v2"
 INTERFACE = "tailscale0"
+ADDRESSES = ip_network("100.64.0.0/10")
 SETTINGS = ("vpn-auth", "vpn-auth-file")
 MAX_KEY_AGE = timedelta(days=90)
 """The longest lifetime of an auth key. The secret of an OAuth client does not expire."""
 _AUTH_KEY = re.compile(r"tskey-auth-([A-Za-z0-9]+)-.+")
 _OAUTH_PREFIX = "tskey-client-"
 _JOIN_KEY = re.compile(r"(?<=joinKey=)[^,\s]*")
+_TAGS = re.compile(r"-advertise-tags[= ](\S+)")
 _REQUEST_SECONDS = 15.0
 
 
@@ -44,6 +48,12 @@ class TailscaleLogin:
     key: str = field(repr=False)
     control_server: str = ""
     extra_arguments: tuple[str, ...] = ()
+
+    @property
+    def tags(self) -> str:
+        """The value of ``--advertise-tags``."""
+        match = _TAGS.search(" ".join(self.extra_arguments))
+        return match[1] if match else ""
 
     @property
     def expires(self) -> bool:
@@ -69,6 +79,14 @@ def find_login(files: Mapping[str, NodeFile]) -> TailscaleLogin | None:
     return None
 
 
+def agent_files(login: TailscaleLogin) -> dict[str, NodeFile]:
+    """Return a configuration with another node's key. Its name, routes and other arguments stay with that node."""
+    options = {"name": "tailscale", "joinKey": login.key, "controlServerURL": login.control_server}
+    options["extraArgs"] = login.tags and f"--advertise-tags={login.tags}"
+    vpn_auth = ",".join(f"{name}={value}" for name, value in options.items() if value)
+    return {k3s.CONFIG: NodeFile(f"vpn-auth: {json.dumps(vpn_auth)}\n".encode())}
+
+
 def with_key(vpn_auth: str, key: str) -> str:
     """Return the value of ``vpn-auth`` with another key. k3s cannot parse the options after an OAuth secret."""
     return _JOIN_KEY.sub(lambda _: key.partition("?")[0], vpn_auth)
@@ -83,6 +101,8 @@ def find_key_problem(login: TailscaleLogin, api_token: str, *, machines: int, no
     Raises:
         KeyNotChecked: Tailscale cannot be asked, or does not answer.
     """
+    if login.key.startswith(_OAUTH_PREFIX) and not login.tags:
+        return "an OAuth client needs --advertise-tags, which is not among the extraArgs of the backed-up vpn-auth"
     if login.control_server or "baseURL=" in login.key:
         raise KeyNotChecked("it belongs to another control server")
     if login.key.startswith(_OAUTH_PREFIX):
