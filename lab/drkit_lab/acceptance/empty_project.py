@@ -25,7 +25,9 @@ from drkit.providers.provider import (
 )
 
 RUN = "acceptance"
-"""The value of drkit's label on what the run builds, and a label of its servers, which their replacements inherit."""
+"""The value of drkit's label on what the run builds."""
+_SERVER_LABEL = "drkit.acceptance"
+"""Marks the run's servers. Their replacements inherit it, because it does not start with ``drkit-``."""
 NODES = {"k3s-mgr": SERVER, "k3s-w1": AGENT, "k3s-w2": AGENT}
 _BALANCER_TYPE, _IMAGE = "lb11", "debian-13"
 _BILLED_HOURS = 2
@@ -78,9 +80,9 @@ class AcceptanceProject:
     def plan(self, order: ServerOrder, public_key: str) -> DesiredResources:
         """Return the reference cluster's resources, with a firewall that admits only SSH."""
         zone = server_types.fetch_catalog(self._api).zones[order.location]
-        firewall = firewall_rules.own_firewall(RUN, ["22/tcp"])
+        firewall, labels = firewall_rules.own_firewall(RUN, ["22/tcp"]), {_SERVER_LABEL: "true"}
         servers = tuple(
-            DesiredServer(name, name, role, order.server_type, _IMAGE, order.location, {RUN: role}, (firewall.name,))
+            DesiredServer(name, name, role, order.server_type, _IMAGE, order.location, labels, (firewall.name,))
             for name, role in NODES.items()
         )
         return DesiredResources(
@@ -107,7 +109,7 @@ class AcceptanceProject:
     def clean(self) -> list[str]:
         """Remove what runs have created, found by its labels alone, and return what is still in the project."""
         labels = [resource["labels"] for _, resource in self._resources()]
-        own = [found for found in labels if RUN in found or found.get(naming.CREATED_BY) == RUN]
+        own = [found for found in labels if _SERVER_LABEL in found or found.get(naming.CREATED_BY) == RUN]
         restores = {found[key] for found in own for key in (naming.CREATED_BY, naming.CHANGED_BY) if key in found}
         for restore_id in (*sorted(restores - {RUN}), RUN):
             self.provider.destroy(restore_id)

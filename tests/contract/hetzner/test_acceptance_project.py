@@ -92,3 +92,13 @@ def test_clean_finds_the_servers_of_a_killed_restore(api: HetznerStandIn) -> Non
     create(hetzner(api), requested_resources(topology(api)))
     assert command.main(["--clean"]) == 0
     assert not any(api.project.resources.values())
+
+
+def test_clean_spares_a_restored_cluster_of_an_environment_named_acceptance(api: HetznerStandIn) -> None:
+    document = create_old_cluster(api)
+    for server in document["hetzner"]["servers"]:
+        server["labels"]["acceptance"] = "true"
+    create(hetzner(api), requested_resources(document))
+    before = project_state(api)
+    assert command.main(["--clean"]) == 1
+    assert project_state(api) == before
