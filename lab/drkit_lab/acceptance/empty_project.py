@@ -53,7 +53,8 @@ class AcceptanceProject:
         """Return everything in the project but the user's SSH keys, which cost nothing and stay untouched."""
         return [
             f"{collection}/{resource['name']}"
-            for collection, resource in self._resources()
+            for collection in COLLECTIONS
+            for resource in self._api.list_raw(collection)
             if collection != "ssh_keys" or naming.CREATED_BY in resource["labels"]
         ]
 
@@ -102,21 +103,21 @@ class AcceptanceProject:
         )
 
     def delete_servers(self) -> None:
-        """Delete the servers that the run has built, with their disks."""
-        for server in self._api.client.servers.get_all(label_selector=f"{naming.CREATED_BY}=={RUN}"):
+        """Delete the servers that the run has built or restored, with their disks."""
+        for server in self._api.client.servers.get_all(label_selector=_SERVER_LABEL):
             self._api.delete(server)
 
     def clean(self) -> list[str]:
         """Remove what runs have created, found by its labels alone, and return what is still in the project."""
-        labels = [resource["labels"] for _, resource in self._resources()]
-        own = [found for found in labels if _SERVER_LABEL in found or found.get(naming.CREATED_BY) == RUN]
-        restores = {found[key] for found in own for key in (naming.CREATED_BY, naming.CHANGED_BY) if key in found}
+        servers = self._api.list_raw("servers", label_selector=_SERVER_LABEL)
+        restores = {server["labels"].get(naming.CREATED_BY, RUN) for server in servers}
+        # A teardown would revert the load balancer first, and delete nothing if that failed.
+        self.delete_servers()
+        for balancer in self._api.client.load_balancers.get_all(label_selector=f"{naming.CREATED_BY}=={RUN}"):
+            self._api.delete(balancer)
         for restore_id in (*sorted(restores - {RUN}), RUN):
             self.provider.destroy(restore_id)
         return self.contents()
-
-    def _resources(self) -> list[tuple[str, dict[str, Any]]]:
-        return [(collection, resource) for collection in COLLECTIONS for resource in self._api.list_raw(collection)]
 
     def _hourly_price(self, collection: str, name: str, location: str) -> float:
         offers = (offer for offer in self._api.list_raw(collection) if offer["name"] == name)

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import io
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from drkit.common.errors import RestoreFailed
+from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit.providers.provider import DesiredResources, Provider
 from drkit_lab.acceptance import __main__ as command
 from drkit_lab.acceptance import acceptance_run, empty_project
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.hetzner_api import product_catalog
+from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     KEY,
@@ -35,6 +38,7 @@ def _account(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
     monkeypatch.setattr(empty_project, "HetznerProvider", lambda *_: hetzner(api))
+    monkeypatch.setattr(empty_project, "HetznerApi", partial(HetznerApi, pause=0.005))
     ingress = ("traefik", "20-traefik.yaml", "traefik")
     parts = Components(
         description="", endpoint=api.endpoint, token=api.token, operator="", postgresql="", ingress=ingress
@@ -102,3 +106,12 @@ def test_clean_spares_a_restored_cluster_of_an_environment_named_acceptance(api:
     before = project_state(api)
     assert command.main(["--clean"]) == 1
     assert project_state(api) == before
+
+
+def test_clean_deletes_what_costs_even_if_the_rest_fails(api: HetznerStandIn) -> None:
+    project = AcceptanceProject(api.token, api.endpoint, RecordingReporter())
+    create(hetzner(api), project.plan(ServerOrder(server_type="cax11", location="nbg1"), KEY))
+    create(hetzner(api), requested_resources(topology(api)))
+    api.project.injected.faults.append(RequestFault("/load_balancers/.+/actions/.+", "POST", 99, 422, "invalid_input"))
+    command.main(["--clean"])
+    assert not any(api.project.resources[collection] for collection in ("servers", "load_balancers", "primary_ips"))
