@@ -18,7 +18,7 @@ from drkit.common.progress import PlainReporter, Reporter
 from drkit.common.redaction import mask, register_secret
 from drkit.common.text_format import format_table
 from drkit.providers.hetzner.project import cloud_endpoint
-from drkit_lab.acceptance.acceptance_run import AcceptanceRun
+from drkit_lab.acceptance.acceptance_run import SIGNALS, AcceptanceRun, ignore_signals
 from drkit_lab.acceptance.cluster_software import Components, lab_components, released_components
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.generated_files import LOCATION, SERVER_TYPE
@@ -102,10 +102,14 @@ def _execute(options: argparse.Namespace, reporter: Reporter) -> None:
         _run(lab or released_components(token), order, file, reporter)
 
 
+def _interrupt_once(*_: object) -> None:
+    ignore_signals()
+    raise KeyboardInterrupt
+
+
 def main(arguments: list[str]) -> int:
     """Run the command, and return its exit code."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+    handlers = {number: signal.signal(number, _interrupt_once) for number in SIGNALS}
     try:
         _execute(_parse(arguments), _LenientReporter())
     except KeyboardInterrupt:
@@ -114,6 +118,9 @@ def main(arguments: list[str]) -> int:
     except DrkitError as error:
         sys.stderr.write(f"error: {mask(error.message_with_hint)}\n")
         return error.exit_code
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
     return 0
 
 

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import platform
+import signal
 import subprocess
 import sys
 import time
@@ -29,6 +30,7 @@ from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import RUN, AcceptanceProject, ServerOrder
 from drkit_lab.storage_box_server import generate_ssh_key
 
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SCENARIO = "worker-down"
 _WINDOW_EXCEEDED = 20
 """The drill's exit code with Hetzner's default health check. It is a measurement, not a failure of drkit."""
@@ -60,10 +62,11 @@ class AcceptanceRun:
         self._log: deque[str] = deque(maxlen=_LOG_LINES)
 
     def execute(self) -> None:
-        """Run the stages until one fails, and then empty the project, also after Ctrl-C."""
+        """Run the stages until one fails, and then empty the project, also after Ctrl-C. Signals cannot stop that."""
         try:
             self._test()
         finally:
+            ignore_signals()
             with self._stage("remove everything") as stage:
                 stage.details["left"] = left = self._project.clean()
                 if left:
@@ -162,6 +165,12 @@ class AcceptanceRun:
             self._log.extend(text.splitlines()[: _LOG_LINES // 2])
             raise DrkitError(f"drkit {' '.join(arguments)} exited with status {status}")
         return json.loads(text)
+
+
+def ignore_signals() -> None:
+    """Ignore Ctrl-C and the like from now on. A closed terminal sends SIGHUP twice, and make repeats a SIGTERM."""
+    for number in SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
 
 
 def _summarize_drill(verdict: dict[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
@@ -54,8 +53,8 @@ def build_cluster(provider: Provider, desired: DesiredResources, ssh: SshConfig,
     """
     provider.check(desired)
     provider.ensure_shared_resources(desired)
-    with ThreadPoolExecutor(len(desired.servers)) as pool:
-        servers = list(pool.map(partial(provider.ensure_server, desired), [spec.name for spec in desired.servers]))
+    # Not in threads: one that waits for a sold-out type would outlast Ctrl-C, and order its server after the removal.
+    servers = [provider.ensure_server(desired, spec.name) for spec in desired.servers]
     assert ssh.known_hosts is not None  # noqa: S101 - the run's own file
     write_known_hosts(ssh.known_hosts, {server.address: server.host_keys for server in servers}, SSH_PORT, others=[])
     shared = {"token": register_secret(secrets.token_hex(16)), **parts.k3s_settings}

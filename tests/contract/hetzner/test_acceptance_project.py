@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import json
+import signal
 from functools import partial
 from pathlib import Path
+from threading import main_thread
 from typing import Any
 
 import pytest
@@ -115,3 +117,34 @@ def test_clean_deletes_what_costs_even_if_the_rest_fails(api: HetznerStandIn) ->
     api.project.injected.faults.append(RequestFault("/load_balancers/.+/actions/.+", "POST", 99, 422, "invalid_input"))
     command.main(["--clean"])
     assert not any(api.project.resources[collection] for collection in ("servers", "load_balancers", "primary_ips"))
+
+
+def hang_up_at(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, method: str, prefix: str) -> None:
+    """Send SIGHUP, as a closed terminal does more than once, at each request with this method and start of a path."""
+
+    def before_request(sent: str, path: str) -> None:
+        if sent == method and path.startswith(prefix):
+            signal.pthread_kill(main_thread().ident or 0, signal.SIGHUP)
+
+    monkeypatch.setattr(api.project.injected, "before_request", before_request)
+
+
+def test_signals_do_not_stop_the_removal(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def interrupt(provider: Provider, desired: DesiredResources, *_: Any) -> None:
+        create(provider, desired)
+        signal.raise_signal(signal.SIGHUP)
+
+    monkeypatch.setattr(acceptance_run, "build_cluster", interrupt)
+    hang_up_at(api, monkeypatch, "DELETE", "/")
+    assert command.main(["--yes", "--record", str(tmp_path / "record.json")]) == 130
+    assert not any(api.project.resources.values())
+
+
+def test_interrupt_ends_the_wait_for_a_sold_out_type(
+    api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    api.project.injected.sold_out.add(("cax11", "nbg1"))
+    hang_up_at(api, monkeypatch, "POST", "/servers")
+    assert command.main(["--yes", "--location", "nbg1", "--record", str(tmp_path / "record.json")]) == 130
+    assert api.requests.count(("POST", "/servers")) == 1
+    assert not any(api.project.resources.values())
