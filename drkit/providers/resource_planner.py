@@ -117,7 +117,9 @@ def plan_resources(
     Raises:
         ConfigurationError: a required setting is ambiguous, or missing from both the target and the backup.
     """
-    return _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace).plan(keys)
+    desired = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace).plan(keys)
+    # An earlier restore's own firewall has no room for two large clusters, and the old addresses would stay in it.
+    return _copy_firewalls(desired, filter(firewall_rules.is_own_firewall, _naming_old_servers(desired)))
 
 
 def plan_own_firewall(topology: Raw, target: Target, replaced_nodes: Raw) -> tuple[list[str], list[str]]:
@@ -137,21 +139,24 @@ def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
     balancer's selector would match them. A firewall whose rules would change is copied. ``expires`` is in RFC 3339,
     UTC.
     """
+    desired = _copy_firewalls(desired, _naming_old_servers(desired))
+    servers = tuple(replace(server, labels={naming.NODE_NAME: server.node_name}) for server in desired.servers)
+    return replace(desired, servers=servers, balancer=None, floating_ips=(), volumes=(), expires=expires)
+
+
+def _naming_old_servers(desired: DesiredResources) -> list[str]:
     old = {address for server in desired.servers for address in server.old_addresses}
-    changing = [firewall.name for firewall in desired.firewalls if firewall_rules.names_any(firewall.rules, old)]
-    names = naming.new_names(changing, desired.restore_id, replace=False)
+    return [firewall.name for firewall in desired.firewalls if firewall_rules.names_any(firewall.rules, old)]
+
+
+def _copy_firewalls(desired: DesiredResources, originals: Iterable[str]) -> DesiredResources:
+    names = naming.new_names(list(originals), desired.restore_id, replace=False)
     firewalls = tuple(replace(firewall, name=names.get(firewall.name, firewall.name)) for firewall in desired.firewalls)
     servers = tuple(
-        replace(
-            server,
-            labels={naming.NODE_NAME: server.node_name},
-            firewalls=tuple(names.get(name, name) for name in server.firewalls),
-        )
+        replace(server, firewalls=tuple(names.get(name, name) for name in server.firewalls))
         for server in desired.servers
     )
-    return replace(
-        desired, servers=servers, firewalls=firewalls, balancer=None, floating_ips=(), volumes=(), expires=expires
-    )
+    return replace(desired, servers=servers, firewalls=firewalls)
 
 
 @dataclass(frozen=True)

@@ -44,6 +44,11 @@ def own_firewall_name(restore_id: str) -> str:
     return f"drkit-{naming.short_id(restore_id)}"
 
 
+def is_own_firewall(name: str) -> bool:
+    """Return whether a restore has created the firewall of this name for servers without one, or copied such a one."""
+    return re.fullmatch(r"drkit-[0-9a-f]{6}", naming.original_name(name)) is not None
+
+
 def names_any(rules: Iterable[FirewallRule], addresses: Iterable[str]) -> bool:
     """Return whether a rule names one of these servers' addresses on its own."""
     named = {_host(cidr) for rule in rules for cidr in (*rule.source_ips, *rule.destination_ips)}

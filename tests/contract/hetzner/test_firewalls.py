@@ -11,6 +11,7 @@ import pytest
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.provider import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.sources.k3s.file_archive import NodeFile
@@ -133,6 +134,27 @@ def test_rehearsal_and_live_cluster_do_not_admit_each_other(api: HetznerStandIn,
     provider.admit_new_servers(desired)
     assert admitted(api, "k3s-mgr", 2379) == {ADMIN, *old}
     assert admitted(api, servers[0].name, 2379) == {ADMIN, *hosts(servers)}
+
+
+def restore_twice(
+    api: HetznerStandIn, provider: HetznerProvider, document: dict[str, Any], **target: Any
+) -> tuple[list[ProvisionedServer], list[ProvisionedServer]]:
+    """Restore a cluster, back the new one up, and restore that. The servers of both restores remain."""
+    first = create_servers(provider, desired := requested_resources(document, restore_id="first", **target))
+    provider.admit_new_servers(desired)
+    names = [server.name for server in first]
+    document = {"hetzner": select_cluster_resources(read_project(api.token, api.endpoint), names, ())}
+    desired = requested_resources(document, restore_id="second", servers=names[:1], agents=names[1:])
+    second = create_servers(provider, desired)
+    provider.admit_new_servers(desired)
+    return first, second
+
+
+def test_second_restore_gets_a_copy_of_the_own_firewall(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    """One for both clusters would exceed Hetzner's limit from 125 nodes on, and admit the deleted ones to all ports."""
+    first, second = restore_twice(api, provider, without_firewall(api), open_ports=["25/tcp"])
+    assert [admitted(api, servers[0].name, 6443) for servers in (first, second)] == [hosts(first), hosts(second)]
+    assert "0.0.0.0/0" in admitted(api, second[0].name, 25)
 
 
 @pytest.mark.parametrize(
