@@ -93,12 +93,13 @@ def remove_own_firewall(api: HetznerApi, restore_id: str) -> None:
 
 
 def revert_rules(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
-    """Remove the rules that a restore has added to firewalls which it did not create."""
+    """Remove the rules that a restore has added. A firewall that it has created may stay for other servers."""
     for firewall in api.client.firewalls.get_all():
         others = [rule for rule in _rules_of(firewall) if _mark_of(rule) != restore_id]
-        if others != _rules_of(firewall) and not is_created_by(firewall, restore_id):
+        if others != _rules_of(firewall):
             _set_rules(api, firewall, others)
-            yield ResourceResult("firewall", str(firewall.name), REVERTED)
+            if not is_created_by(firewall, restore_id):
+                yield ResourceResult("firewall", str(firewall.name), REVERTED)
 
 
 def _successors(desired: DesiredResources, new: Mapping[str, BoundServer]) -> dict[str, list[str]]:

@@ -157,6 +157,14 @@ def test_second_restore_gets_a_copy_of_the_own_firewall(api: HetznerStandIn, pro
     assert "0.0.0.0/0" in admitted(api, second[0].name, 25)
 
 
+def test_teardown_leaves_no_address_in_a_firewall_that_stays(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document, _ = with_etcd_rule(api)
+    delete_resources(api, "servers", "firewalls")
+    _, second = restore_twice(api, provider, document)
+    provider.destroy("first")
+    assert admitted(api, second[0].name, 2379) == {ADMIN, *hosts(second)}
+
+
 @pytest.mark.parametrize(
     ("token", "is_listed", "problem"),
     [("secret-token", True, ""), ("secret-token", False, "does not list"), ("revoked-token", True, "does not answer")],
