@@ -65,16 +65,19 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
     successors, changed = _successors(desired, new), []
     for spec in desired.firewalls:
         firewall = find_by_name(api.client.firewalls, spec.name)
-        if firewall is None or any(_mark_of(rule) == desired.restore_id for rule in _rules_of(firewall)):
+        if firewall is None:
             continue
-        current = _rules_of(firewall)
+        current, planned = _rules_of(firewall), [rule.to_payload() for rule in spec.rules]
         if spec.name == own_firewall_name(desired.restore_id):
-            copies = _rules_between(new.values())
-        else:  # after a teardown, only the backup still has the rules of deleted servers
-            copies = list(_copy_rules([*current, *(rule.to_payload() for rule in spec.rules)], successors))
-        staying = new.values() if is_created_by(firewall, desired.restore_id) else existing
-        in_use = {address for server in staying for address in servers.public_addresses(server)}
-        rules = [*_without_stale(current, successors.keys(), in_use), *_marked(copies, desired.restore_id)]
+            rules = _own_rules(current, planned, new.values(), desired.restore_id)
+        elif any(_mark_of(rule) == desired.restore_id for rule in current):
+            continue
+        else:
+            staying = new.values() if is_created_by(firewall, desired.restore_id) else existing
+            in_use = {address for server in staying for address in servers.public_addresses(server)}
+            # After a teardown, only the backup still has the rules of deleted servers.
+            copies = _copy_rules([*current, *planned], successors)
+            rules = [*_without_stale(current, successors.keys(), in_use), *_marked(copies, desired.restore_id)]
         if rules != current:
             _set_rules(api, firewall, rules)
             changed.append(spec.name)
@@ -113,6 +116,15 @@ def _successors(desired: DesiredResources, new: Mapping[str, BoundServer]) -> di
     return successors
 
 
+def _own_rules(
+    current: Iterable[RawRule], planned: Iterable[RawRule], members: Iterable[BoundServer], restore_id: str
+) -> list[RawRule]:
+    """Keep what the user has changed between attempts, at Hetzner or in ``open_ports``."""
+    kept = [rule for rule in current if not _mark_of(rule)]
+    added = [rule for rule in planned if _traffic(rule) not in map(_traffic, kept)]
+    return [*kept, *added, *_marked(_rules_between(members), restore_id)]
+
+
 def _rules_between(members: Iterable[BoundServer]) -> list[RawRule]:
     """Use one address of each server: a firewall has at most 500 pairs of rule and address."""
     sources = [_cidr(address) for server in members for address in servers.public_addresses(server)[:1]]
@@ -126,7 +138,7 @@ def _copy_rules(rules: Iterable[RawRule], successors: Mapping[str, Sequence[str]
     for rule in rules:
         key = _ranges_key(rule)
         if ranges := [_cidr(address) for cidr in rule.get(key, ()) for address in successors.get(_host(cidr), ())]:
-            copy = copies.setdefault((rule["direction"], rule["protocol"], rule.get("port")), {**rule, key: []})
+            copy = copies.setdefault(_traffic(rule), {**rule, key: []})
             copy[key] = list(dict.fromkeys((*copy[key], *ranges)))
     yield from copies.values()
 
@@ -150,6 +162,10 @@ def _marked(rules: Iterable[RawRule], restore_id: str) -> Iterator[RawRule]:
 def _mark_of(rule: RawRule) -> str:
     match = _MARK.search(rule.get("description", ""))
     return match[1] if match else ""
+
+
+def _traffic(rule: RawRule) -> tuple[str, str, str | None]:
+    return rule["direction"], rule["protocol"], rule.get("port")
 
 
 def _ranges_key(rule: RawRule) -> str:

@@ -31,7 +31,8 @@ from tests.support.hetzner.old_cluster import (
     topology,
 )
 from tests.support.k3s import hetzner_k3s
-from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
+from tests.support.restore.planning import machine_plan
+from tests.support.restore.step_runner import MACHINE, StepRunner, make_config, make_plan
 
 ADMIN = "203.0.113.7/32"
 INTERNAL_PORTS = (6443, 10250, 2379, 2380)
@@ -94,6 +95,27 @@ def test_server_without_a_firewall_gets_one_from_its_first_second(
         assert all("0.0.0.0/0" in admitted(api, server.name, port) for port in (22, 25, 80, 443, 30080))
     provider.destroy(RESTORE)
     assert list(resources(api, "firewalls")) == ["k3s-fw"]
+
+
+def test_resumed_restore_opens_further_ports_and_keeps_manual_changes(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    document = without_firewall(api)
+    servers = create_servers(provider, desired := requested_resources(document))
+    provider.admit_new_servers(desired)
+    resources(api, "firewalls")[desired.firewalls[0].name]["rules"][0]["source_ips"] = [ADMIN]
+    resumed = requested_resources(document, open_ports=["25/tcp"])
+    assert [bool(provider.admit_new_servers(resumed)) for _ in range(2)] == [True, False]
+    assert "0.0.0.0/0" in admitted(api, servers[0].name, 25)
+    assert admitted(api, servers[0].name, 22) == {ADMIN, *hosts(servers)}
+
+
+@pytest.mark.parametrize(("ports", "is_closed"), [([], True), (["25/udp"], True), (["20-30/tcp"], False)])
+def test_plan_warns_of_a_health_check_that_the_firewall_would_block(ports: list[str], *, is_closed: bool) -> None:
+    health = [{"url": "https://example.org"}, {"url": "tcp://mail.example.org:25", "expect": "220 "}]
+    config = make_config(health=health, targets={"new": {"provider": "hetzner", "open_ports": ports}})
+    warnings = machine_plan(config, "new", "s1").warnings
+    assert sum("the health check will fail" in warning for warning in warnings) == is_closed
 
 
 def test_user_may_accept_servers_without_a_firewall(api: HetznerStandIn) -> None:

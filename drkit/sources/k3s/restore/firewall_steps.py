@@ -9,10 +9,11 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from operator import not_
+from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import local_firewall
@@ -85,6 +86,17 @@ def _describe_own_firewall(draft: PlanDraft, *, is_local: bool) -> None:
             f"drkit creates a firewall for {names}, because {reason}: it admits the nodes, and from anywhere"
             f" {', '.join(ports)}; list further ports in {section}.open_ports"
         )
+        for port in _blocked_health_ports(draft, ports):
+            draft.warn(f"the health check will fail at that firewall: add {port}/tcp to {section}.open_ports")
+
+
+def _blocked_health_ports(draft: PlanDraft, open_ports: Iterable[str]) -> list[int]:
+    """They are not opened without the user: a health URL may name a port that is not meant for everyone."""
+    if draft.target.load_balancer or fields.items(draft.topology, "hetzner", "load_balancers"):
+        return []
+    ranges = [port.removesuffix("/tcp").split("-") for port in open_ports if port.endswith("/tcp")]
+    ports = sorted({port for check in draft.config.health if (port := urlsplit(check.url).port)})
+    return [port for port in ports if not any(int(ends[0]) <= port <= int(ends[-1]) for ends in ranges)]
 
 
 class QueriedAddresses(StepResult):
