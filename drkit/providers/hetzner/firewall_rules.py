@@ -25,6 +25,8 @@ RawRule = dict[str, Any]
 
 _ANYWHERE = ("0.0.0.0/0", "::/0")
 _MAX_RANGES_PER_RULE = 100
+_MAX_DUAL_STACK_SERVERS = 100
+"""Each takes four of a firewall's 500 pairs of rule and address."""
 _MAX_DESCRIPTION_LENGTH = 160
 """Leaves room for the mark within the API's 255 characters."""
 _MARK = re.compile(rf" ?\({naming.CREATED_BY}=([a-z0-9-]+)\)$")
@@ -126,8 +128,10 @@ def _own_rules(
 
 
 def _rules_between(members: Iterable[BoundServer]) -> list[RawRule]:
-    """Use one address of each server: a firewall has at most 500 pairs of rule and address."""
-    sources = [_cidr(address) for server in members for address in servers.public_addresses(server)[:1]]
+    """WireGuard and a dual-stack pod network may use IPv6. A large cluster has room for one address of each server."""
+    addresses = [servers.public_addresses(server) for server in members]
+    families = 2 if len(addresses) <= _MAX_DUAL_STACK_SERVERS else 1
+    sources = [_cidr(address) for own in addresses for address in own[:families]]
     rule = {"description": "between the nodes", "direction": "in", "port": "1-65535", "source_ips": sources}
     return [{**rule, "protocol": protocol} for protocol in ("tcp", "udp")]
 

@@ -65,6 +65,10 @@ def hosts(servers: list[ProvisionedServer]) -> set[str]:
     return {f"{server.address}/32" for server in servers}
 
 
+def dual_stack(servers: list[ProvisionedServer]) -> set[str]:
+    return hosts(servers) | {f"{server.public[1]}/128" for server in servers}
+
+
 def without_firewall(api: HetznerStandIn) -> dict[str, Any]:
     document = create_old_cluster(api)
     document["hetzner"] |= {"firewalls": [], "networks": []}
@@ -91,7 +95,7 @@ def test_server_without_a_firewall_gets_one_from_its_first_second(
     assert not any(admitted(api, server.name, port) for server in servers for port in INTERNAL_PORTS)
     provider.admit_new_servers(desired)
     for server in servers:
-        assert all(admitted(api, server.name, port) == hosts(servers) for port in INTERNAL_PORTS)
+        assert all(admitted(api, server.name, port) == dual_stack(servers) for port in INTERNAL_PORTS)
         assert all("0.0.0.0/0" in admitted(api, server.name, port) for port in (22, 25, 80, 443, 30080))
     provider.destroy(RESTORE)
     assert list(resources(api, "firewalls")) == ["k3s-fw"]
@@ -107,7 +111,7 @@ def test_resumed_restore_opens_further_ports_and_keeps_manual_changes(
     resumed = requested_resources(document, open_ports=["25/tcp"])
     assert [bool(provider.admit_new_servers(resumed)) for _ in range(2)] == [True, False]
     assert "0.0.0.0/0" in admitted(api, servers[0].name, 25)
-    assert admitted(api, servers[0].name, 22) == {ADMIN, *hosts(servers)}
+    assert admitted(api, servers[0].name, 22) == {ADMIN, *dual_stack(servers)}
 
 
 @pytest.mark.parametrize(("ports", "is_closed"), [([], True), (["25/udp"], True), (["20-30/tcp"], False)])
@@ -175,7 +179,8 @@ def restore_twice(
 def test_second_restore_gets_a_copy_of_the_own_firewall(api: HetznerStandIn, provider: HetznerProvider) -> None:
     """One for both clusters would exceed Hetzner's limit from 125 nodes on, and admit the deleted ones to all ports."""
     first, second = restore_twice(api, provider, without_firewall(api), open_ports=["25/tcp"])
-    assert [admitted(api, servers[0].name, 6443) for servers in (first, second)] == [hosts(first), hosts(second)]
+    for servers in (first, second):
+        assert admitted(api, servers[0].name, 6443) == dual_stack(servers)
     assert "0.0.0.0/0" in admitted(api, second[0].name, 25)
 
 
@@ -214,7 +219,7 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     assert [problem in reason and token not in reason for _, reason, _ in runner.unrestored] == [True] * bool(problem)
     runner.run(UpdateFirewalls())
     assert len(resources(api, "firewalls")) == 1 + bool(problem)
-    assert not problem or admitted(api, servers[0].name, 6443) == hosts(servers)
+    assert not problem or admitted(api, servers[0].name, 6443) == dual_stack(servers)
 
 
 @pytest.mark.parametrize(("allowed", "added"), [("198.51.100.0/24", False), ("203.0.113.7", True), ("0.0.0.0/0", True)])
