@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.providers import naming
 from drkit.providers.hetzner import servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, require_resource
-from drkit.providers.provider import REVERTED, DesiredFirewall, DesiredResources, ResourceResult
+from drkit.providers.provider import ETCD, REVERTED, DesiredFirewall, DesiredResources, ResourceResult
 
 if TYPE_CHECKING:
     from hcloud.firewalls import BoundFirewall, FirewallRule
@@ -86,15 +86,18 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
     return changed
 
 
-def remove_own_firewall(api: HetznerApi, restore_id: str) -> None:
-    """Take drkit's own firewall off its servers and delete it, if it exists."""
-    name = own_firewall_name(restore_id)
+def remove_own_firewall(api: HetznerApi, desired: DesiredResources) -> None:
+    """Take drkit's own firewall off the nodes, if it exists. Delete it unless hosts of an external etcd have it."""
+    name = own_firewall_name(desired.restore_id)
     firewall = find_by_name(api.client.firewalls, name)
     if firewall is None:
         return
-    if firewall.applied_to:
-        api.wait_for_actions(firewall.remove_from_resources(firewall.applied_to))
-    api.delete(require_resource(api.client.firewalls, name))
+    hosts = [spec.name for spec in desired.servers if spec.role == ETCD and name in spec.firewalls]
+    staying = {require_resource(api.client.servers, host).id for host in hosts}
+    if leaving := [entry for entry in firewall.applied_to or () if not (entry.server and entry.server.id in staying)]:
+        api.wait_for_actions(firewall.remove_from_resources(leaving))
+    if not staying:
+        api.delete(require_resource(api.client.firewalls, name))
 
 
 def revert_rules(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:

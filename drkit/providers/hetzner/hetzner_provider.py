@@ -105,9 +105,9 @@ class HetznerProvider:
             return firewall_rules.admit_new_servers(self._api, desired)
 
     def remove_own_firewall(self, desired: DesiredResources) -> None:
-        """Delete the firewall that drkit has given to servers without one."""
+        """Take the firewall that drkit has given to servers without one off the nodes."""
         with parsing_responses():
-            firewall_rules.remove_own_firewall(self._api, desired.restore_id)
+            firewall_rules.remove_own_firewall(self._api, desired)
 
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with parsing_responses():

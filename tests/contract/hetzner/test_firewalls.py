@@ -222,6 +222,18 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     assert not problem or admitted(api, servers[0].name, 6443) == dual_stack(servers)
 
 
+def test_etcd_hosts_keep_the_own_firewall_when_the_local_one_takes_over(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    desired = requested_resources(without_firewall(api), agents=[], etcd=["k3s-w1"])
+    node, host = servers = create_servers(provider, desired)
+    for _ in range(2):
+        provider.remove_own_firewall(desired)
+        provider.admit_new_servers(desired)
+    assert admitted(api, host.name, 2379) == dual_stack(servers)
+    assert not resources(api, "servers")[node.name]["public_net"]["firewalls"]
+
+
 @pytest.mark.parametrize(("allowed", "added"), [("198.51.100.0/24", False), ("203.0.113.7", True), ("0.0.0.0/0", True)])
 def test_local_firewall_does_not_lock_the_restore_out(allowed: str, *, added: bool) -> None:
     texts = {**hetzner_k3s.firewall_files("", "", ""), local_firewall.SSH_NETWORKS: allowed}

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.nodes import local_firewall
 from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.sources.k3s.etcd_hosts.etcd_host_source import parse_etcd_options
@@ -25,10 +26,13 @@ _MACHINES = [Node(name, f"192.0.2.{n}", public=f"192.0.2.{n}", agent=n > 1) for 
 TOPOLOGY = {**topology(_MACHINES), "nodes": topology(_MACHINES[:1])["nodes"]}
 
 
-def plan_for(target: Any, hosts: Sequence[str] = HOSTS, mode: RestoreMode = RestoreMode.ETCD) -> RestorePlan:
+def plan_for(
+    target: Any, hosts: Sequence[str] = HOSTS, mode: RestoreMode = RestoreMode.ETCD, files: Sequence[str] = ()
+) -> RestorePlan:
     sources = [
         source("datastore", details={"datastore": "external-etcd", "server": "s1"}),
-        *map(source, ("manifests", "topology", "server-files/s1", *(f"etcd-host/{host}" for host in hosts))),
+        source("server-files/s1", details={"files": {path.lstrip("/"): {} for path in files}}),
+        *map(source, ("manifests", "topology", *(f"etcd-host/{host}" for host in hosts))),
     ]
     backup = BackupContents({entry.name: entry for entry in sources}, {entry.name: "P" for entry in sources}, TOPOLOGY)
     return plan_restore(make_config(targets={"new": target}), backup, RestoreRequest(target="new", mode=mode))
@@ -48,6 +52,19 @@ def test_hosts_are_created_like_the_old_ones_and_fenced_but_are_no_nodes() -> No
     assert {server.name for server in desired.old_servers} == {"s1", *HOSTS}
     assert desired.balancer
     assert desired.balancer.targets == (desired.servers[0].name,)
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [({}, "drkit creates a firewall for e1, e2, e3"), ({"allow_no_firewall": True}, "no firewall for e1, e2, e3")],
+)
+def test_hosts_do_not_get_the_local_firewall_of_the_nodes(options: dict[str, bool], warning: str) -> None:
+    """It has the project's token, and would drop etcd's traffic inside WireGuard."""
+    plan = plan_for({**HETZNER, **options}, files=local_firewall.REQUIRED)
+    needs = {step.id: step.needs for step in plan.steps}
+    assert [step for step in needs if step.startswith("local-firewall")] == ["local-firewall s1"]
+    assert "mark e1" in needs["ip-query"]
+    assert any(text.startswith(warning) for text in plan.warnings)
 
 
 @pytest.mark.parametrize(("target", "hosts"), [(SPARE, ["s1"]), ({**SPARE, "etcd": ["new"]}, HOSTS)])

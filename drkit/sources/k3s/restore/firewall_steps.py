@@ -1,7 +1,7 @@
 """The firewalls of new Hetzner servers. They are complete before k3s is configured on any of them.
 
 A public server that would get no Hetzner firewall is created with drkit's own. If the old cluster had hetzner-k3s's
-local firewall, that one takes over once it runs on every machine.
+local firewall, that one takes over once it runs on every node. The hosts of an external etcd keep drkit's.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def plan_firewalls(draft: PlanDraft, files: str, marked: Mapping[PlannedMachine,
     ready = list(marked.values())
     if is_local:
         queried = draft.add(RestorePhase.NODES, QueryAddresses(), *ready)
-        ready = [draft.add(RestorePhase.NODES, StartLocalFirewall(machine=machine), queried) for machine in marked]
+        ready = [draft.add(RestorePhase.NODES, StartLocalFirewall(machine=node), queried) for node in draft.machines]
     # A resumed restore repeats the step that creates drkit's own firewall, but not the steps in between.
     return [draft.add(RestorePhase.NODES, UpdateFirewalls(), NETWORK_STEP_ID, *ready)]
 
@@ -74,11 +74,13 @@ def _describe_own_firewall(draft: PlanDraft, *, is_local: bool) -> None:
     with suppress(ConfigurationError):  # the step that creates the servers reports it
         replaced = {machine.name: machine.old_node for machine in draft.all_machines}
         nodes, ports = plan_own_firewall(draft.topology, machine_target(draft.target, draft.all_machines), replaced)
-    names, old = join_truncated(nodes, _MAX_NAMES), fields.items(draft.topology, "hetzner", "servers")
+    old = fields.items(draft.topology, "hetzner", "servers")
     if is_local:
+        nodes = [host.name for host in draft.etcd_members if host.role == "etcd" and host.name in nodes]
         if any(fields.at(server, "public_net", "ipv6") for server in old):
             draft.warn("hetzner-k3s's local firewall filters only IPv4: as before, every port is public over IPv6")
-    elif nodes and draft.target.allow_no_firewall:
+    names = join_truncated(nodes, _MAX_NAMES)
+    if nodes and draft.target.allow_no_firewall:
         draft.warn(f"no firewall for {names} ({section}.allow_no_firewall): API, kubelet and etcd will be public")
     elif nodes:
         reason = "the old servers had none at Hetzner" if old else "the backup records none (see cluster.token)"
@@ -86,7 +88,7 @@ def _describe_own_firewall(draft: PlanDraft, *, is_local: bool) -> None:
             f"drkit creates a firewall for {names}, because {reason}: it admits the nodes, and from anywhere"
             f" {', '.join(ports)}; list further ports in {section}.open_ports"
         )
-        for port in _blocked_health_ports(draft, ports):
+        for port in () if is_local else _blocked_health_ports(draft, ports):
             draft.warn(f"the health check will fail at that firewall: add {port}/tcp to {section}.open_ports")
 
 
@@ -121,7 +123,7 @@ class QueryAddresses(Step):
         node = machines.node(machines.first)
         problem = poll(lambda: _query(node, url, token, addresses), until=not_, seconds=QUERY_SECONDS, interval=2)
         if problem:
-            kept = "" if call.context.target.allow_no_firewall else "; then delete drkit's firewall at Hetzner"
+            kept = "" if call.context.target.allow_no_firewall else "; then take drkit's firewall off them at Hetzner"
             call.partial(
                 "the local firewall",
                 reason=f"the IP query server {printable(url.rpartition('@')[2])} {problem}",
