@@ -193,8 +193,13 @@ def test_teardown_leaves_no_address_in_a_firewall_that_stays(api: HetznerStandIn
 
 
 @pytest.mark.parametrize(
-    ("token", "is_listed", "problem"),
-    [("secret-token", True, ""), ("secret-token", False, "does not list"), ("revoked-token", True, "does not answer")],
+    ("token", "is_listed", "internal", "problem"),
+    [
+        ("secret-token", True, "", ""),
+        ("secret-token", False, "", "does not list"),
+        ("secret-token", True, "10.0.0.2", "does not list 10.0.0.2"),
+        ("revoked-token", True, "", "does not answer"),
+    ],
 )
 def test_own_firewall_stays_unless_the_local_one_can_take_over(
     api: HetznerStandIn,
@@ -203,12 +208,13 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     *,
     token: str,
     is_listed: bool,
+    internal: str,
     problem: str,
 ) -> None:
     monkeypatch.setattr(firewall_steps, "QUERY_SECONDS", 0)
     desired = requested_resources(without_firewall(api))
     servers = create_servers(provider, desired)
-    runner, node = StepRunner(make_plan()), NewNode("s1", "server", (servers[0].address,))
+    runner, node = StepRunner(make_plan()), NewNode("s1", "server", (internal or servers[0].address,))
     runner.add_machine(MACHINE, node, LocalNode("s1"))
     runner.results[server_step_id("s1")] = CreatedServer(server=replace(servers[0], host_keys=()), node=node)
     runner.share(Infrastructure, provider=provider, desired=desired)

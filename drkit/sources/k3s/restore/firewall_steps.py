@@ -118,8 +118,9 @@ class QueryAddresses(Step):
         machines = call.context.shared(TargetMachines)
         script = _firewall_files(call)[local_firewall.SCRIPT].content.decode(errors="replace")
         url, token = _constant(script, "HETZNER_IPS_URL"), register_secret(_constant(script, "HETZNER_TOKEN"))
-        public = (address for created in machines.created.values() for address in created.server.public)
-        addresses = {address for address in public if ip_family(address) == 4}  # noqa: PLR2004 - IPv4
+        # If the target adds a private network, the nodes use its addresses.
+        used = (address for new in machines.created.values() for address in (*new.server.public, *new.node.internal))
+        addresses = {address for address in used if ip_family(address) == 4}  # noqa: PLR2004 - IPv4
         node = machines.node(machines.first)
         problem = poll(lambda: _query(node, url, token, addresses), until=not_, seconds=QUERY_SECONDS, interval=2)
         if problem:
