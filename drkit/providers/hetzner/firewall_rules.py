@@ -111,10 +111,11 @@ def revert_rules(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
 
 
 def _successors(desired: DesiredResources, new: Mapping[str, BoundServer]) -> dict[str, list[str]]:
-    """Return the new addresses for each old one. An additional server gets the access of the first of its role."""
+    """Return the new addresses for each old one. An additional server gets a peer's access, preferably of its role."""
     successors: dict[str, list[str]] = {}
     for spec in desired.servers:
-        peers = (other.old_addresses for other in desired.servers if other.role == spec.role)
+        same_role = [other for other in desired.servers if other.role == spec.role]
+        peers = (other.old_addresses for other in (*same_role, *desired.servers))
         addresses = servers.public_addresses(new[spec.name]) if spec.name in new else ()
         for old in spec.old_addresses or next(filter(None, peers), ()):
             successors.setdefault(old, []).extend(address for address in addresses if (":" in address) == (":" in old))

@@ -139,6 +139,16 @@ def test_old_servers_keep_their_access_and_teardown_reverts(api: HetznerStandIn,
     assert admitted(api, "k3s-mgr", 2379) == {ADMIN, *old}
 
 
+def test_etcd_hosts_from_another_provider_get_the_access_of_the_nodes(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    document, _ = with_etcd_rule(api)
+    settings = {"server_type": "cax11", "image": "debian-13", "location": "nbg1"}
+    servers = create_servers(provider, desired := requested_resources(document, etcd=["e1", "e2"], **settings))
+    provider.admit_new_servers(desired)
+    assert admitted(api, servers[-1].name, 2380) >= hosts(servers)
+
+
 @pytest.mark.parametrize("lost", [("servers",), ("servers", "firewalls")])
 def test_addresses_of_deleted_servers_are_replaced_in_every_attempt(
     api: HetznerStandIn, provider: HetznerProvider, lost: tuple[str, ...]
