@@ -33,7 +33,10 @@ _MAX_WORKERS = 16
 
 @dataclass(frozen=True)
 class TopologySource:
-    """The topology as reported by the cluster's API, its hosts and the Hetzner Cloud API, where available."""
+    """The topology as reported by the cluster's API, its hosts and the Hetzner Cloud API, where available.
+
+    ``etcd_addresses`` find the server of an etcd host that is down. Unlike a node, it has no other record.
+    """
 
     kube: KubeClient | None
     hosts: Sequence[Node]
@@ -42,6 +45,7 @@ class TopologySource:
     kind: str = "topology"
     vaults: Sequence[str] = ("cluster",)
     file_name: str = "topology.json"
+    etcd_addresses: Sequence[str] = ()
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
@@ -101,9 +105,9 @@ class TopologySource:
                 missing[name] = error.message
         return hosts, missing
 
-    @staticmethod
-    def _addresses(nodes: list[dict[str, Any]], hosts: dict[str, Any]) -> set[str]:
-        return inventory.node_ip_addresses(nodes).union(*map(inventory.host_addresses, hosts.values()))
+    def _addresses(self, nodes: list[dict[str, Any]], hosts: dict[str, Any]) -> set[str]:
+        inspected = map(inventory.host_addresses, hosts.values())
+        return inventory.node_ip_addresses(nodes).union(self.etcd_addresses, *inspected)
 
 
 def topology_details(document: dict[str, Any]) -> TopologyDetails:

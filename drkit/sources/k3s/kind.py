@@ -165,7 +165,8 @@ class Topology(SourceKind[TopologyDetails]):
         from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 
         hosts = tuple(dict.fromkeys((*call.nodes, *call.etcd_hosts)))
-        return [TopologySource(call.api, hosts, project_reader(cluster), vaults=cluster.vaults)]
+        etcd = [host.address for host in cluster.etcd if host.address]
+        return [TopologySource(call.api, hosts, project_reader(cluster), vaults=cluster.vaults, etcd_addresses=etcd)]
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [self.name] if config.cluster.is_configured else []
