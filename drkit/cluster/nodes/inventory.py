@@ -84,11 +84,12 @@ def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[No
 
 
 def etcd_machines(cluster: ClusterConfig) -> tuple[NodeView, ...]:
-    """Return the hosts of an external etcd. Kubernetes does not know them, unless they are nodes too."""
+    """Return the hosts of an external etcd. One that is a configured node too gets that node's name."""
     configured = {host.name: host.address for host in (*cluster.servers, *cluster.agents)}
     addresses = {host.name: host.address or configured.get(host.name) or host.name for host in cluster.etcd}
+    nodes = {address: name for name, address in configured.items()}
     return tuple(
-        NodeView(name=name, addresses=(NodeAddress(type=INTERNAL_IP, address=address),))
+        NodeView(name=nodes.get(address, name), addresses=(NodeAddress(type=INTERNAL_IP, address=address),))
         for name, address in addresses.items()
     )
 

@@ -13,7 +13,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.sources.k3s.kind import Topology
-from drkit.steps.source_discovery import DiscoveryCall
+from drkit.steps.source_discovery import DiscoveryCall, start_discovery
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
 from tests.support.kube.api_server import memory_api, resource
@@ -41,3 +41,11 @@ def test_host_that_is_down_during_the_backup_can_be_recreated(
                 document = json.loads(os.read(stream.fileno(), 1024**2))
     desired = requested_resources(document, agents=[], etcd=[host["name"]])
     assert (desired.servers[1].server_type, desired.servers[1].firewalls) == ("cax11", ("k3s-fw",))
+
+
+def test_host_with_the_address_of_a_node_is_that_node() -> None:
+    """A restore would create a second server, with the node's labels, WireGuard key and Floating IP."""
+    etcd = [{"name": "etcd-1", "address": "192.0.2.1"}, {"name": "etcd-2", "address": "192.0.2.2"}]
+    call = start_discovery(make_config(cluster={"servers": [{"name": "s1", "address": "192.0.2.1"}], "etcd": etcd}))
+    assert [host.name for host in call.etcd_hosts] == ["s1", "etcd-2"]
+    assert call.etcd_hosts[0] is call.servers[0]
