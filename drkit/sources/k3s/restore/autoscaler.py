@@ -15,6 +15,8 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.cluster.views.data_views import ConfigMapView, SecretView
 from drkit.cluster.views.workload_views import DeploymentView
+from drkit.common.errors import KubeRefused
+from drkit.sources.k3s.restore.install_k3s import NEW_TOKEN_PATH
 from drkit.sources.k3s.restore.node_replacement import address_replacer
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.objects.restore.difference_rules import READDRESSED_ANNOTATION
@@ -28,9 +30,11 @@ Rewrite = Callable[[str], str]
 
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{16,}={0,2}")
 _GZIP_MAGIC = b"\x1f\x8b"
-_MAX_DEPTH = 8
-_MAX_UNPACKED_BYTES = 1024**2
-"""Hetzner accepts 32 KiB of cloud-init data."""
+_TRUSTED_NAMESPACE = "kube-system"
+"""The owner of any other namespace can create a Deployment that looks like the autoscaler."""
+_MAX_DEPTH = 16
+_MAX_GROWTH = 30.0
+"""How much larger a text may get through all its levels of compression together."""
 
 
 def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
@@ -63,18 +67,31 @@ class ReaddressAutoscaler(Step):
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> None:
-        api, setups = admin_api(call), call.context.shared(NodeSetups)
-        for deployment in node_pools.find_autoscalers(api):
-            # The owner of any namespace can create a Deployment that looks like the autoscaler.
-            tokens = setups.replaced_tokens() if deployment.namespace == "kube-system" else {}
-            rewrite = join_rewriter(setups.join_addresses(), tokens)
-            if readdress(api, deployment, rewrite, call.context.restore_id):
-                call.note(f"{deployment.subject}: its new nodes join the new servers; repeat that in its Git source")
-            else:
-                call.warn(
-                    f"{deployment.subject}: its cloud-init names no old server; check that the address in it, such as"
-                    " a load balancer's, leads to the new servers"
-                )
+        for deployment in node_pools.find_autoscalers(admin_api(call)):
+            try:
+                _readdress_and_report(call, deployment)
+            except KubeRefused as error:
+                if deployment.namespace == _TRUSTED_NAMESPACE:
+                    raise
+                call.warn(f"{deployment.subject}: its cloud-init was not changed: {error.message}")
+
+
+def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
+    setups, is_trusted = call.context.shared(NodeSetups), deployment.namespace == _TRUSTED_NAMESPACE
+    tokens = setups.replaced_tokens()
+    rewrite = join_rewriter(setups.join_addresses(), tokens if is_trusted else {})
+    if readdress(admin_api(call), deployment, rewrite, call.context.restore_id):
+        call.note(f"{deployment.subject}: its cloud-init names the new servers; repeat that in its Git source")
+    else:
+        call.warn(
+            f"{deployment.subject}: its cloud-init names no old server; check that the address in it, such as"
+            " a load balancer's, leads to the new servers"
+        )
+    if tokens and not is_trusted:
+        call.warn(
+            f"{deployment.subject}: its cloud-init has the old token, because it is not in {_TRUSTED_NAMESPACE};"
+            f" if it is your autoscaler, give it the one in {NEW_TOKEN_PATH} on the first server"
+        )
 
 
 def join_rewriter(addresses: dict[str, str], tokens: dict[str, str]) -> Rewrite:
@@ -113,7 +130,8 @@ def readdress(api: KubeApi, deployment: DeploymentView, rewrite: Rewrite, restor
 def _rewritten_fields(obj: Object, rewrite: Rewrite) -> Object:
     if containers := fields.items(obj, "spec", "template", "spec", "containers"):
         updated = [
-            {**item, "env": _rewrite_value(item["env"], rewrite, 0)} if "env" in item else item for item in containers
+            {**item, "env": _rewrite_value(item["env"], rewrite, 0, _MAX_GROWTH)} if "env" in item else item
+            for item in containers
         ]
         return {"spec": {"template": {"spec": {"containers": updated}}}} if updated != containers else {}
     data = fields.strings(obj, "data")
@@ -121,38 +139,41 @@ def _rewritten_fields(obj: Object, rewrite: Rewrite) -> Object:
     return {"data": changes} if changes else {}
 
 
-def rewrite_nested(text: str, rewrite: Rewrite, depth: int = 0) -> str:
+def rewrite_nested(text: str, rewrite: Rewrite, depth: int = 0, growth: float = _MAX_GROWTH) -> str:
     """Rewrite a text, and the texts that it contains as JSON, base64 or gzip in base64. All else stays byte for byte.
 
     Installers pack the script that joins a node into cloud-init's YAML, that into JSON, and that into a variable.
     """
-    if depth > _MAX_DEPTH:
-        return text
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
         document = None
     if isinstance(document, dict):
-        updated = _rewrite_value(document, rewrite, depth + 1)
+        updated = _rewrite_value(document, rewrite, depth, growth)
         return text if updated == document else json.dumps(updated)
-    return rewrite(_BASE64.sub(lambda match: _rewrite_encoded(match[0], rewrite, depth + 1), text))
+    return rewrite(_BASE64.sub(lambda match: _rewrite_encoded(match[0], rewrite, depth, growth), text))
 
 
-def _rewrite_value(value: object, rewrite: Rewrite, depth: int) -> object:
+def _rewrite_value(value: object, rewrite: Rewrite, depth: int, growth: float) -> object:
+    if depth > _MAX_DEPTH:
+        return value
     if isinstance(value, dict):
-        return {key: _rewrite_value(item, rewrite, depth) for key, item in value.items()}
+        return {key: _rewrite_value(item, rewrite, depth + 1, growth) for key, item in value.items()}
     if isinstance(value, list):
-        return [_rewrite_value(item, rewrite, depth) for item in value]
-    return rewrite_nested(value, rewrite, depth) if isinstance(value, str) else value
+        return [_rewrite_value(item, rewrite, depth + 1, growth) for item in value]
+    return rewrite_nested(value, rewrite, depth, growth) if isinstance(value, str) else value
 
 
-def _rewrite_encoded(encoded: str, rewrite: Rewrite, depth: int) -> str:
+def _rewrite_encoded(encoded: str, rewrite: Rewrite, depth: int, growth: float) -> str:
+    room = int(growth * len(encoded))
     try:
         packed = base64.b64decode(encoded, validate=True)
         is_gzip, unpacker = packed.startswith(_GZIP_MAGIC), zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
-        text = (unpacker.decompress(packed, _MAX_UNPACKED_BYTES) if is_gzip else packed).decode()
+        text = (unpacker.decompress(packed, room) if is_gzip else packed).decode()
     except (ValueError, zlib.error):
         return encoded
-    if (is_gzip and not unpacker.eof) or (updated := rewrite_nested(text, rewrite, depth)) == text:
+    if depth > _MAX_DEPTH or not text or (is_gzip and not unpacker.eof):
+        return encoded
+    if (updated := rewrite_nested(text, rewrite, depth + 1, room / len(text))) == text:
         return encoded
     return base64.b64encode(gzip.compress(updated.encode(), mtime=0) if is_gzip else updated.encode()).decode()
