@@ -272,12 +272,14 @@ def check_health_url(check: HealthUrl, address: str) -> str:
     return "" if status in _HEALTHY_STATUSES else f"{check.url} at {address} {answer}"
 
 
-def describe_outage(check: HealthUrl, addresses: Iterable[str]) -> str:
+def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
     """Return the error with which the addresses answer a URL; empty if one is healthy, or if none answers."""
+    with ThreadPoolExecutor(max(1, len(addresses)), "health") as pool:
+        requests = {address: pool.submit(_request, check, address) for address in addresses}
     outage = ""
-    for address in addresses:
+    for address, request in requests.items():
         with suppress(*_HTTP_ERRORS):
-            status, answer = _request(check, address)
+            status, answer = request.result()
             if status in _HEALTHY_STATUSES:
                 return ""
             if status != http.client.BAD_REQUEST:  # the answer of a server that expects the PROXY protocol

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import socketserver
 import ssl
 import threading
@@ -20,6 +21,7 @@ from drkit.drill.probes.__main__ import create_client
 from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
 from drkit.drill.scenario_model import HttpProbeSpec
 from drkit.drill.snapshot import ClusterSnapshot
+from drkit.restore import old_cluster
 from drkit.restore.old_cluster import check_health_url, describe_outage, probe_health_urls
 from drkit_lab.workload.artifacts import generate_certificate
 
@@ -124,3 +126,12 @@ def test_load_balancer_without_targets_is_no_sign_of_life(answer: bytes, *, is_a
 def test_checks_that_could_mislead_are_refused(entry: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="expected"):
         HealthUrl.model_validate(entry)
+
+
+@pytest.mark.timeout(10)
+def test_silent_nodes_of_a_large_cluster_time_out_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Behind a load balancer, a firewall usually drops the connections to the nodes."""
+    monkeypatch.setattr(old_cluster, "_HTTP_SECONDS", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        check = HealthUrl(url=f"tcp://mail.example:{silent.getsockname()[1]}", expect="220 ")
+        assert not describe_outage(check, ["127.0.0.1"] * 150)
