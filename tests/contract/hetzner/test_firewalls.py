@@ -143,7 +143,7 @@ def test_etcd_hosts_from_another_provider_get_the_access_of_the_nodes(
     api: HetznerStandIn, provider: HetznerProvider
 ) -> None:
     document, _ = with_etcd_rule(api)
-    settings = {"server_type": "cax11", "image": "debian-13", "location": "nbg1"}
+    settings: dict[str, Any] = {"server_type": "cax11", "image": "debian-13", "location": "nbg1"}
     servers = create_servers(provider, desired := requested_resources(document, etcd=["e1", "e2"], **settings))
     provider.admit_new_servers(desired)
     assert admitted(api, servers[-1].name, 2380) >= hosts(servers)

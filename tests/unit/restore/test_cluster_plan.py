@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.k3s import DatastoreType
+from drkit.common.config.health_section import HealthUrl
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
@@ -35,6 +36,7 @@ from tests.support.restore.step_runner import ETCD, MANIFESTS, PARTIAL, make_pla
 
 OTHER_SOURCES = ("database/billing", "database/crm", "globals/billing", "volumes/a/uploads", "volumes/a/cache")
 
+HEALTH = HealthUrl(url="https://docfast.dev/health")
 PATCH = ObjectPatch.model_validate(
     {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"a": "b"}}
 )
@@ -62,7 +64,7 @@ def restore_plans(draw: st.DrawFn) -> RestorePlan:
         databases=[{"name": name, "dsn": {"env": "UNSET"}} for name in ("billing", "crm")],
         load_balancer=draw(st.sampled_from([None, "k3s-lb"])),
         dns=draw(st.sampled_from([[], ["docfast.dev"]])),
-    ).model_copy(update={"health": [None] * draw(st.booleans()), "patches": [PATCH] * draw(st.booleans())})
+    ).model_copy(update={"health": [HEALTH] * draw(st.booleans()), "patches": [PATCH] * draw(st.booleans())})
     selected = ["manifests", *(entry.name for entry in data)] if mode == PARTIAL else []
     request = RestoreRequest(
         target="new-cluster",
