@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import io
 import json
+import signal
+from functools import partial
 from pathlib import Path
+from threading import main_thread
 from typing import Any
 
 import pytest
 
 from drkit.common.errors import RestoreFailed
+from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit.providers.provider import DesiredResources, Provider
 from drkit_lab.acceptance import __main__ as command
 from drkit_lab.acceptance import acceptance_run, empty_project
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.hetzner_api import product_catalog
+from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     KEY,
@@ -35,6 +40,7 @@ def _account(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
     monkeypatch.setattr(empty_project, "HetznerProvider", lambda *_: hetzner(api))
+    monkeypatch.setattr(empty_project, "HetznerApi", partial(HetznerApi, pause=0.005))
     ingress = ("traefik", "20-traefik.yaml", "traefik")
     parts = Components(
         description="", endpoint=api.endpoint, token=api.token, operator="", postgresql="", ingress=ingress
@@ -91,4 +97,54 @@ def test_clean_finds_the_servers_of_a_killed_restore(api: HetznerStandIn) -> Non
     create(hetzner(api), project.plan(ServerOrder(server_type="cax11", location="nbg1"), KEY))
     create(hetzner(api), requested_resources(topology(api)))
     assert command.main(["--clean"]) == 0
+    assert not any(api.project.resources.values())
+
+
+def test_clean_spares_a_restored_cluster_of_an_environment_named_acceptance(api: HetznerStandIn) -> None:
+    document = create_old_cluster(api)
+    for server in document["hetzner"]["servers"]:
+        server["labels"]["acceptance"] = "true"
+    create(hetzner(api), requested_resources(document))
+    before = project_state(api)
+    assert command.main(["--clean"]) == 1
+    assert project_state(api) == before
+
+
+def test_clean_deletes_what_costs_even_if_the_rest_fails(api: HetznerStandIn) -> None:
+    project = AcceptanceProject(api.token, api.endpoint, RecordingReporter())
+    create(hetzner(api), project.plan(ServerOrder(server_type="cax11", location="nbg1"), KEY))
+    create(hetzner(api), requested_resources(topology(api)))
+    api.project.injected.faults.append(RequestFault("/load_balancers/.+/actions/.+", "POST", 99, 422, "invalid_input"))
+    command.main(["--clean"])
+    assert not any(api.project.resources[collection] for collection in ("servers", "load_balancers", "primary_ips"))
+
+
+def hang_up_at(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, method: str, prefix: str) -> None:
+    """Send SIGHUP, as a closed terminal does more than once, at each request with this method and start of a path."""
+
+    def before_request(sent: str, path: str) -> None:
+        if sent == method and path.startswith(prefix):
+            signal.pthread_kill(main_thread().ident or 0, signal.SIGHUP)
+
+    monkeypatch.setattr(api.project.injected, "before_request", before_request)
+
+
+def test_signals_do_not_stop_the_removal(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def interrupt(provider: Provider, desired: DesiredResources, *_: Any) -> None:
+        create(provider, desired)
+        signal.raise_signal(signal.SIGHUP)
+
+    monkeypatch.setattr(acceptance_run, "build_cluster", interrupt)
+    hang_up_at(api, monkeypatch, "DELETE", "/")
+    assert command.main(["--yes", "--record", str(tmp_path / "record.json")]) == 130
+    assert not any(api.project.resources.values())
+
+
+def test_interrupt_ends_the_wait_for_a_sold_out_type(
+    api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    api.project.injected.sold_out.add(("cax11", "nbg1"))
+    hang_up_at(api, monkeypatch, "POST", "/servers")
+    assert command.main(["--yes", "--location", "nbg1", "--record", str(tmp_path / "record.json")]) == 130
+    assert api.requests.count(("POST", "/servers")) == 1
     assert not any(api.project.resources.values())

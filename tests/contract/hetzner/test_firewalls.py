@@ -11,6 +11,7 @@ import pytest
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.provider import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.sources.k3s.file_archive import NodeFile
@@ -30,7 +31,8 @@ from tests.support.hetzner.old_cluster import (
     topology,
 )
 from tests.support.k3s import hetzner_k3s
-from tests.support.restore.step_runner import MACHINE, StepRunner, make_plan
+from tests.support.restore.planning import machine_plan
+from tests.support.restore.step_runner import MACHINE, StepRunner, make_config, make_plan
 
 ADMIN = "203.0.113.7/32"
 INTERNAL_PORTS = (6443, 10250, 2379, 2380)
@@ -63,6 +65,10 @@ def hosts(servers: list[ProvisionedServer]) -> set[str]:
     return {f"{server.address}/32" for server in servers}
 
 
+def dual_stack(servers: list[ProvisionedServer]) -> set[str]:
+    return hosts(servers) | {f"{server.public[1]}/128" for server in servers}
+
+
 def without_firewall(api: HetznerStandIn) -> dict[str, Any]:
     document = create_old_cluster(api)
     document["hetzner"] |= {"firewalls": [], "networks": []}
@@ -89,10 +95,31 @@ def test_server_without_a_firewall_gets_one_from_its_first_second(
     assert not any(admitted(api, server.name, port) for server in servers for port in INTERNAL_PORTS)
     provider.admit_new_servers(desired)
     for server in servers:
-        assert all(admitted(api, server.name, port) == hosts(servers) for port in INTERNAL_PORTS)
+        assert all(admitted(api, server.name, port) == dual_stack(servers) for port in INTERNAL_PORTS)
         assert all("0.0.0.0/0" in admitted(api, server.name, port) for port in (22, 25, 80, 443, 30080))
     provider.destroy(RESTORE)
     assert list(resources(api, "firewalls")) == ["k3s-fw"]
+
+
+def test_resumed_restore_opens_further_ports_and_keeps_manual_changes(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    document = without_firewall(api)
+    servers = create_servers(provider, desired := requested_resources(document))
+    provider.admit_new_servers(desired)
+    resources(api, "firewalls")[desired.firewalls[0].name]["rules"][0]["source_ips"] = [ADMIN]
+    resumed = requested_resources(document, open_ports=["25/tcp"])
+    assert [bool(provider.admit_new_servers(resumed)) for _ in range(2)] == [True, False]
+    assert "0.0.0.0/0" in admitted(api, servers[0].name, 25)
+    assert admitted(api, servers[0].name, 22) == {ADMIN, *dual_stack(servers)}
+
+
+@pytest.mark.parametrize(("ports", "is_closed"), [([], True), (["25/udp"], True), (["20-30/tcp"], False)])
+def test_plan_warns_of_a_health_check_that_the_firewall_would_block(ports: list[str], *, is_closed: bool) -> None:
+    health = [{"url": "https://example.org"}, {"url": "tcp://mail.example.org:25", "expect": "220 "}]
+    config = make_config(health=health, targets={"new": {"provider": "hetzner", "open_ports": ports}})
+    warnings = machine_plan(config, "new", "s1").warnings
+    assert sum("the health check will fail" in warning for warning in warnings) == is_closed
 
 
 def test_user_may_accept_servers_without_a_firewall(api: HetznerStandIn) -> None:
@@ -110,6 +137,16 @@ def test_old_servers_keep_their_access_and_teardown_reverts(api: HetznerStandIn,
     assert admitted(api, servers[0].name, 2379) == {ADMIN, *old, *hosts(servers)}
     provider.destroy(RESTORE)
     assert admitted(api, "k3s-mgr", 2379) == {ADMIN, *old}
+
+
+def test_etcd_hosts_from_another_provider_get_the_access_of_the_nodes(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    document, _ = with_etcd_rule(api)
+    settings: dict[str, Any] = {"server_type": "cax11", "image": "debian-13", "location": "nbg1"}
+    servers = create_servers(provider, desired := requested_resources(document, etcd=["e1", "e2"], **settings))
+    provider.admit_new_servers(desired)
+    assert admitted(api, servers[-1].name, 2380) >= hosts(servers)
 
 
 @pytest.mark.parametrize("lost", [("servers",), ("servers", "firewalls")])
@@ -135,9 +172,44 @@ def test_rehearsal_and_live_cluster_do_not_admit_each_other(api: HetznerStandIn,
     assert admitted(api, servers[0].name, 2379) == {ADMIN, *hosts(servers)}
 
 
+def restore_twice(
+    api: HetznerStandIn, provider: HetznerProvider, document: dict[str, Any], **target: Any
+) -> tuple[list[ProvisionedServer], list[ProvisionedServer]]:
+    """Restore a cluster, back the new one up, and restore that. The servers of both restores remain."""
+    first = create_servers(provider, desired := requested_resources(document, restore_id="first", **target))
+    provider.admit_new_servers(desired)
+    names = [server.name for server in first]
+    document = {"hetzner": select_cluster_resources(read_project(api.token, api.endpoint), names, ())}
+    desired = requested_resources(document, restore_id="second", servers=names[:1], agents=names[1:])
+    second = create_servers(provider, desired)
+    provider.admit_new_servers(desired)
+    return first, second
+
+
+def test_second_restore_gets_a_copy_of_the_own_firewall(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    """One for both clusters would exceed Hetzner's limit from 125 nodes on, and admit the deleted ones to all ports."""
+    first, second = restore_twice(api, provider, without_firewall(api), open_ports=["25/tcp"])
+    for servers in (first, second):
+        assert admitted(api, servers[0].name, 6443) == dual_stack(servers)
+    assert "0.0.0.0/0" in admitted(api, second[0].name, 25)
+
+
+def test_teardown_leaves_no_address_in_a_firewall_that_stays(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    document, _ = with_etcd_rule(api)
+    delete_resources(api, "servers", "firewalls")
+    _, second = restore_twice(api, provider, document)
+    provider.destroy("first")
+    assert admitted(api, second[0].name, 2379) == {ADMIN, *hosts(second)}
+
+
 @pytest.mark.parametrize(
-    ("token", "is_listed", "problem"),
-    [("secret-token", True, ""), ("secret-token", False, "does not list"), ("revoked-token", True, "does not answer")],
+    ("token", "is_listed", "internal", "problem"),
+    [
+        ("secret-token", True, "", ""),
+        ("secret-token", False, "", "does not list"),
+        ("secret-token", True, "10.0.0.2", "does not list 10.0.0.2"),
+        ("revoked-token", True, "", "does not answer"),
+    ],
 )
 def test_own_firewall_stays_unless_the_local_one_can_take_over(
     api: HetznerStandIn,
@@ -146,12 +218,13 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     *,
     token: str,
     is_listed: bool,
+    internal: str,
     problem: str,
 ) -> None:
     monkeypatch.setattr(firewall_steps, "QUERY_SECONDS", 0)
     desired = requested_resources(without_firewall(api))
     servers = create_servers(provider, desired)
-    runner, node = StepRunner(make_plan()), NewNode("s1", "server", (servers[0].address,))
+    runner, node = StepRunner(make_plan()), NewNode("s1", "server", (internal or servers[0].address,))
     runner.add_machine(MACHINE, node, LocalNode("s1"))
     runner.results[server_step_id("s1")] = CreatedServer(server=replace(servers[0], host_keys=()), node=node)
     runner.share(Infrastructure, provider=provider, desired=desired)
@@ -162,7 +235,19 @@ def test_own_firewall_stays_unless_the_local_one_can_take_over(
     assert [problem in reason and token not in reason for _, reason, _ in runner.unrestored] == [True] * bool(problem)
     runner.run(UpdateFirewalls())
     assert len(resources(api, "firewalls")) == 1 + bool(problem)
-    assert not problem or admitted(api, servers[0].name, 6443) == hosts(servers)
+    assert not problem or admitted(api, servers[0].name, 6443) == dual_stack(servers)
+
+
+def test_etcd_hosts_keep_the_own_firewall_when_the_local_one_takes_over(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    desired = requested_resources(without_firewall(api), agents=[], etcd=["k3s-w1"])
+    node, host = servers = create_servers(provider, desired)
+    for _ in range(2):
+        provider.remove_own_firewall(desired)
+        provider.admit_new_servers(desired)
+    assert admitted(api, host.name, 2379) == dual_stack(servers)
+    assert not resources(api, "servers")[node.name]["public_net"]["firewalls"]
 
 
 @pytest.mark.parametrize(("allowed", "added"), [("198.51.100.0/24", False), ("203.0.113.7", True), ("0.0.0.0/0", True)])
