@@ -73,6 +73,7 @@ class AuditSnapshot(ClusterView):
         hetzner: the cluster's resources by collection, as the Hetzner API returns them.
         configured_args: the k3s arguments in the files of each server.
         has_local_firewall: whether all servers run hetzner-k3s's local firewall, which it installs on every node.
+        has_ipv6_firewall: whether they also run the unit that a restore adds to it.
         heartbeat: how often kubelets renew their Lease. ``node-status-update-frequency`` does not change that.
         datastore: the datastore type, such as ``sqlite``; empty if unknown.
         patches: the result of ``drkit harden --plan`` for each declared patch.
@@ -90,6 +91,7 @@ class AuditSnapshot(ClusterView):
     balancer_checks: tuple[BalancerCheck, ...] = ()
     configured_args: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     has_local_firewall: bool = False
+    has_ipv6_firewall: bool = False
     heartbeat: float = 10
     datastore: str = ""
     etcd: tuple[EtcdUsage, ...] = ()

@@ -156,6 +156,7 @@ def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapsh
         snapshot,
         configured_args=k3s_args,
         has_local_firewall=bool(results) and all(result.has_local_firewall for result in results),
+        has_ipv6_firewall=all(result.has_ipv6_firewall for result in results),
         datastore=kinds.pop() if len(kinds) == 1 else "",
         etcd=tuple(result.etcd for result in results if result.etcd),
         certificates=tuple(certificate for result in results for certificate in result.certificates),
@@ -180,6 +181,7 @@ class _ServerInspection:
     etcd: EtcdUsage | None = None
     certificates: tuple[CertificateInfo, ...] = ()
     has_local_firewall: bool = False
+    has_ipv6_firewall: bool = False
     problem: str = ""
 
 
@@ -188,7 +190,9 @@ def _inspect_server(machine: NodeView, cluster: ClusterConfig) -> _ServerInspect
     node = connect_machine(cluster, machine)
     try:
         result.k3s_args = read_k3s_args(node)
-        result.has_local_firewall = local_firewall.is_enabled(read_matching_files(node, local_firewall.REQUIRED))
+        firewall = read_matching_files(node, (*local_firewall.REQUIRED, local_firewall.IPV6_LINK))
+        result.has_local_firewall = local_firewall.is_enabled(firewall)
+        result.has_ipv6_firewall = local_firewall.IPV6_LINK in firewall
         server = datastore_type.inspect_server(node)
         result.datastore = str(datastore_type.detect_datastore(server))
         tls = f"{server.settings.server_directory}/tls"

@@ -18,6 +18,7 @@ from docker import DockerClient
 from hcloud.images import Image
 from hcloud.server_types import ServerType
 
+from drkit.cluster.nodes.local_firewall import IPV6_UNIT
 from drkit.common.config.health_section import HealthUrl
 from drkit.restore.old_cluster import check_health_url
 from drkit_lab import containers, docker_engine, running_lab
@@ -32,6 +33,7 @@ from tests.support.hetzner.old_cluster import RecordingReporter, client
 from tests.support.k3s import hetzner_k3s
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.lost_cluster import wait_for_command, workload_images
+from tests.support.lab.pod_networks import run_in
 from tests.support.lab.small_clusters import TARGET, RestoredCluster, SmallCluster, find_container, small_cluster
 from tests.support.site import Site
 from tests.support.waiting import until
@@ -167,6 +169,16 @@ def open_ports(address: str) -> set[int]:
     return accepted
 
 
+def open_ports_over_ipv6(cluster: SmallCluster) -> set[int]:
+    """Give the nodes public IPv6 addresses, and return the ports of the server to which the agent can connect."""
+    server, agent = (find_container(cluster, name) for name in ("server-1", "agent-1"))
+    for number, node in enumerate((server, agent), 1):
+        run_in(node, "echo 0 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6")
+        run_in(node, f"ip -6 address replace 2001:db8::{number}/64 dev eth0 nodad")
+    connect = "timeout 2 bash -c ': </dev/tcp/2001:db8::1/{0}' 2>/dev/null && echo {0}"
+    return set(map(int, run_in(agent, "; ".join([*map(connect.format, (22, API, KUBELET)), "true"])).split()))
+
+
 def _scale_up(public: PublicCluster, restored: RestoredCluster) -> None:
     """Do what the autoscaler would: create a server, which runs the script in its cloud-init."""
     maps = {item["metadata"]["name"]: item for item in restored.items("configmaps", "-n", "kube-system")}
@@ -191,6 +203,10 @@ def _restore(public: PublicCluster, mode: str) -> RestoredCluster:
     assert not client(public.api).firewalls.get_all()
     restored = connect_restored(cluster, "server-1")
     assert [open_ports(address) for address in public.addresses()] == [{22}, {22}]
+    assert open_ports_over_ipv6(cluster) == {22}
+    assert restored.shell("systemctl", "stop", IPV6_UNIT).status == 0
+    assert open_ports_over_ipv6(cluster) > {22}
+    assert restored.shell("systemctl", "start", IPV6_UNIT).status == 0
     listening = restored.shell("ss", "-Hltn").out
     assert all(
         f"{restored.address}:{port}" in listening or f"*:{port}" in listening for port in (API, KUBELET, ETCD_PEER)

@@ -170,7 +170,8 @@ def _check_no_firewall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for name, server in _public_servers(snapshot):
         if _server_firewalls(snapshot, server):
             continue
-        if snapshot.has_local_firewall and fields.text(server, "public_net", "ipv6", "ip"):
+        has_open_ipv6 = fields.text(server, "public_net", "ipv6", "ip") and not snapshot.has_ipv6_firewall
+        if snapshot.has_local_firewall and has_open_ipv6:
             yield AuditFinding(
                 subject=f"server {name}",
                 message="hetzner-k3s's local firewall filters only IPv4: every listening port is exposed over IPv6",

@@ -89,3 +89,5 @@ def test_local_firewall_protects_only_ipv4(ipv6: dict[str, str] | None) -> None:
 
     findings = rule_findings(hardened(change_project=change, has_local_firewall=True), "no-firewall")
     assert {"over IPv6" in finding.message for finding in findings} == ({True} if ipv6 else set())
+    restored = hardened(change_project=change, has_local_firewall=True, has_ipv6_firewall=True)
+    assert not rule_findings(restored, "no-firewall")

@@ -40,10 +40,6 @@ QUERY_SECONDS = 90.0
 """The IP query server caches its answer for 30 seconds."""
 _SETUP_SECONDS = 600.0
 """The script installs packages."""
-_SETUP = (
-    f"{local_firewall.SCRIPT} setup && systemctl enable --quiet {local_firewall.UNIT}"
-    f" && systemctl restart {local_firewall.UNIT}"
-)
 _MAX_NAMES = 3
 
 
@@ -78,7 +74,10 @@ def _describe_own_firewall(draft: PlanDraft, *, is_local: bool) -> None:
     if is_local:
         nodes = [host.name for host in draft.etcd_members if host.role == "etcd" and host.name in nodes]
         if any(fields.at(server, "public_net", "ipv6") for server in old):
-            draft.warn("hetzner-k3s's local firewall filters only IPv4: as before, every port is public over IPv6")
+            effect = "as before, every port is public over IPv6"
+            if not draft.target.allow_no_firewall:
+                effect = f"drkit adds {local_firewall.IPV6_UNIT}, which admits TCP to SSH, 80, 443 and the node ports"
+            draft.warn(f"hetzner-k3s's local firewall filters only IPv4: {effect}")
     names = join_truncated(nodes, _MAX_NAMES)
     if nodes and draft.target.allow_no_firewall:
         draft.warn(f"no firewall for {names} ({section}.allow_no_firewall): API, kubelet and etcd will be public")
@@ -129,7 +128,7 @@ class QueryAddresses(Step):
                 "the local firewall",
                 reason=f"the IP query server {printable(url.rpartition('@')[2])} {problem}",
                 retry=f"correct the server, or its address and token in {local_firewall.SCRIPT};"
-                f" run on every node: {_SETUP}{kept}",
+                f" run on every node: {_setup_command(call)}{kept}",
             )
         return QueriedAddresses(is_complete=not problem)
 
@@ -175,14 +174,23 @@ class StartLocalFirewall(MachineStep):
         client, _, _, port = install_k3s.run_script(node, 'echo "$SSH_CONNECTION"').split()
         archived = _firewall_files(call)
         files = keep_ssh_open(archived, client, int(port))
-        install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files(files))
+        unit = NodeFile(local_firewall.render_ipv6_unit(int(port)).encode(), 0o644)
+        packed = install_k3s.pack_files({**files, f"/etc/systemd/system/{local_firewall.IPV6_UNIT}": unit})
+        install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=packed)
         if self.machine == call.context.plan.machines[0] and files != archived:
             call.warn(
                 f"the local firewall admits SSH from {client} to port {port}, which this restore uses;"
                 f" the addresses are in {local_firewall.SSH_NETWORKS} on every node"
             )
         if _local_firewall_works(call):
-            install_k3s.run_script(node, _SETUP, deadline=_SETUP_SECONDS)
+            install_k3s.run_script(node, _setup_command(call), deadline=_SETUP_SECONDS)
+
+
+def _setup_command(call: StepCall) -> str:
+    units = local_firewall.UNIT
+    if not call.context.target.allow_no_firewall:
+        units += f" {local_firewall.IPV6_UNIT}"
+    return f"{local_firewall.SCRIPT} setup && systemctl enable --quiet {units} && systemctl restart {units}"
 
 
 def keep_ssh_open(files: Mapping[str, NodeFile], client: str, port: int) -> dict[str, NodeFile]:
