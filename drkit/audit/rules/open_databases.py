@@ -60,6 +60,8 @@ def _check_open_databases(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 
 def _find_opening(snapshot: AuditSnapshot, database: _Database, pod: PodView) -> tuple[str, Fix] | None:
+    if pod.host_network:
+        return "no NetworkPolicy applies to a pod with hostNetwork", Fix("remove hostNetwork, and add a Service")
     policies = [policy for policy in snapshot.network_policies if policy.restricts_ingress(pod)]
     if not policies:
         advice = "admit only its own namespace, its operator and the namespaces of its clients"

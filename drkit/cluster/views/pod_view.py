@@ -38,6 +38,7 @@ class PodView(ObjectView):
     deletion_deadline: Timestamp | None = at("metadata.deletionTimestamp", default=None)
     grace_seconds: int = at("metadata.deletionGracePeriodSeconds", default=0)
     node: str = at("spec.nodeName", default="")
+    host_network: bool = at("spec.hostNetwork", default=False)
     phase: str = at("status.phase", default="")
     containers: Items[ContainerStatus] = at("status.containerStatuses", default=())
 

@@ -52,6 +52,14 @@ def test_policies_count_only_if_something_enforces_them(extra: list[str], *, is_
     assert bool(rule_findings(hardened(server_args(["--disable-network-policy", *extra])), OPEN)) is is_open
 
 
+def test_no_policy_protects_a_pod_in_the_network_of_its_node() -> None:
+    def change(by_kind: Objects) -> None:
+        for pod in by_kind["pods"]:
+            pod["spec"]["hostNetwork"] = True
+
+    assert {"hostNetwork" in finding.message for finding in rule_findings(hardened(change), OPEN)} == {True}
+
+
 def test_database_without_an_operator_is_recognized_by_its_image() -> None:
     def change(by_kind: Objects) -> None:
         cache = workload("Deployment", "docfast", "cache")
