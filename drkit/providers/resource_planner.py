@@ -284,14 +284,18 @@ class _ResourcePlanner:
         return sorted(recorded, key=lambda node: node.role != SERVER)
 
     def _find_old_server(self, name: str) -> Raw:
-        """Return the old server of a node, matched by address or else by name."""
+        """Return the old server of a node, matched by name or else by address.
+
+        Nodes report their own addresses. With another node's server, a compromised one would get its firewall rules.
+        """
         name = self._replaced_nodes.get(name) or name
         servers = self._recorded.get("servers", ())
         node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
-        own = self._node_addresses(node)
-        by_address = (server for server in servers if own & project.resource_addresses(server))
+        own, taken = self._node_addresses(node), {node["name"] for node in self._kube_nodes}
+        unnamed = (server for server in servers if server["name"] not in taken)
+        by_address = (server for server in unnamed if own & project.resource_addresses(server))
         by_name = (server for server in servers if server["name"] == name)
-        return next(by_address, None) or next(by_name, None) or {}
+        return next(by_name, None) or next(by_address, None) or {}
 
     def _server(self, node: _Node) -> DesiredServer:
         raw, target = node.raw, self._target

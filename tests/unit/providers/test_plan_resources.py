@@ -162,6 +162,14 @@ def test_all_nodes_are_recreated_unchanged_by_default() -> None:
     assert desired.servers[0].labels["cluster"] == "docfast"
 
 
+@pytest.mark.parametrize(("name", "expected"), [("k3s-w1", {"192.0.2.2", "2001:db8:2::1"}), ("beta", set())])
+def test_worker_cannot_claim_the_server_of_another_node(name: str, expected: set[str]) -> None:
+    topology = document(servers=[raw_server(1, "k3s-mgr"), raw_server(2, name)])
+    topology["nodes"][0] = node("k3s-w1", "10.0.0.1")
+    _, worker = desired_for(topology, server_type="cax11", image="debian-13", location="nbg1").servers
+    assert set(worker.old_addresses) == expected
+
+
 @pytest.mark.parametrize(("mode", "volumes"), [(ETCD, (7,)), (MANIFESTS, ())])
 def test_only_etcd_mode_reuses_old_volumes(mode: str, volumes: tuple[int, ...]) -> None:
     """Reapplied objects claim new volumes, and a rehearsal leaves the live cluster's volumes alone."""
