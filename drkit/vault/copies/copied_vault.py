@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import cast
 
@@ -67,10 +68,11 @@ def read_contents(copies: Iterable[StoredCopy], verifier: Verifier) -> CopyConte
     for copy in copies:
         try:
             listing = copy.read_indexes(verifier)
+            indexes = copy.without_expired(listing.indexes, datetime.now(UTC))
         except DrkitError as error:
             contents.problems.append(error)
         else:
-            contents.add(copy, listing.indexes)
+            contents.add(copy, indexes)
             contents.problems += listing.untrusted[:1]
     return contents
 

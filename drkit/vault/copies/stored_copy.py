@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 
 import pyrage
@@ -18,7 +20,16 @@ from drkit.common.redaction import register_secret
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import printable
 from drkit.vault.copies.bucket import LockedBucket, ObjectVersion
-from drkit.vault.copies.copy_index import INDEX, PIECE_BYTES, CopyIndex, Piece, Pieces, RepositoryFiles, decode_piece
+from drkit.vault.copies.copy_index import (
+    INDEX,
+    PIECE_BYTES,
+    CopiedArchive,
+    CopyIndex,
+    Piece,
+    Pieces,
+    RepositoryFiles,
+    decode_piece,
+)
 from drkit.vault.points.archive_names import slug
 from drkit.vault.points.signing import Verifier, decode_record
 
@@ -127,6 +138,24 @@ class StoredCopy:
         if not cached:
             file.write(stored.hex())
         return index
+
+    def without_expired(self, indexes: Sequence[CopyIndex], now: datetime) -> list[CopyIndex]:
+        """Return the indexes without the archives that were removed after their locks had ended.
+
+        An index is stored last, so it outlives its objects. A volume's record is stored before its repository.
+        """
+        unlocked = (piece for index in indexes if index.locked_until <= now for piece in index.pieces())
+        directories = {f"{self.root}{piece.key.split('/')[1]}/" for piece in unlocked}
+        with process.thread_pool(_PARALLEL_READS, "list") as pool:
+            present = set(chain.from_iterable(pool.map(self.bucket.versions, directories)))
+
+        def is_present(archive: CopiedArchive) -> bool:
+            return all(piece.location in present for pieces in archive.files.values() for piece in pieces)
+
+        return [
+            index if index.locked_until > now else index.replace(archives=tuple(filter(is_present, index.archives)))
+            for index in indexes
+        ]
 
     @property
     def _cache(self) -> Path:
