@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -15,15 +16,18 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
 from drkit.sources.kinds import KINDS
+from drkit.sources.postgres.wal import wal_archiver
 from drkit.steps.source import Source
 from drkit.vault.points.archive_names import slug
-from drkit.vault.site import Site
+from drkit.vault.site import Site, open_site
+from tests.support.copied_site import add_copy
+from tests.support.postgres.archived_server import Shop, shop
 from tests.support.s3_servers import S3Bucket, S3Server, seaweedfs
 from tests.support.toy_kind import Notes, NoteSource
 from tests.support.volume_site import SOURCE, volume_site
 from tests.support.waiting import until
 
-__all__ = ["seaweedfs"]
+__all__ = ["seaweedfs", "shop"]
 pytestmark = pytest.mark.hours
 NOTE = "notes/list"
 
@@ -74,3 +78,21 @@ def test_a_copy_offers_only_what_is_left_of_it(
         assert offered() == {new: [], old: [NOTE]}
         expire(bucket, f"{old}/descriptor")
         assert offered() == {new: []}
+
+
+def test_an_expired_base_backup_is_no_damage_if_a_newer_one_is_complete(
+    shop: Shop, seaweedfs: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket = seaweedfs.create_bucket()
+    add_copy(shop.site, bucket, wal=True)
+    shop.site.run("backup")
+    site = open_site(shop.site.config)
+    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    wal_archiver.back_up_stream(replace(shop.archive, vaults=site.vaults), shop.stream)
+    copy_for_seconds(site)
+    old, new = sorted({item["Key"].partition(".000")[0] for item in bucket.versions(".base-")})
+
+    expire(bucket, old)
+    shop.site.run("verify", "--deep", "--from-vault", "offsite")
+    expire(bucket, new)
+    assert "or its WAL is missing" in shop.site.run("verify", "--deep", "--from-vault", "offsite", expect=13).out

@@ -194,7 +194,11 @@ class WalArchive:
         return StateFile(self.directory / "reach" / name, _Reach, default=None)
 
     def audit(
-        self, now: datetime, local_records: Callable[[Sequence[WalRecord]], Iterable[WalRecord]] = lambda _: ()
+        self,
+        now: datetime,
+        local_records: Callable[[Sequence[WalRecord]], Iterable[WalRecord]] = lambda _: (),
+        *,
+        only_newest_base: bool = False,
     ) -> WalListing:
         """Return the listing without unusable base backups, and with its damage."""
         # Read first: WAL that is stored after the listing would look missing.
@@ -208,7 +212,8 @@ class WalArchive:
         problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listed.untrusted.items()}
         lost = {name: ("", archive_names.point_time(name.removeprefix(self.prefix(WAL))) or now) for name in problems}
         windows = {window.record.name: window for window in recovery_windows(records)}
-        for record, base in bases:
+        newest = {record.stream: (record, base) for record, base in bases}
+        for record, base in newest.values() if only_newest_base else bases:
             if record.name not in windows:
                 problems[record.name] = f"{record.stream}: the base backup {base.archive} or its WAL is missing"
             elif windows[record.name].has_gap:

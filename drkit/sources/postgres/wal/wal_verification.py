@@ -22,7 +22,7 @@ from itertools import pairwise
 
 from drkit.cluster.sql.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.common.clock import format_timestamp_ms
-from drkit.common.config.sections import source_matches
+from drkit.common.config.sections import WAL, source_matches
 from drkit.common.errors import NoSuchPoint
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
@@ -34,6 +34,7 @@ from drkit.sources.postgres.wal.wal_marks import WalMark
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_windows import RecoveryWindow, WalRecord, recovery_windows, windows_for
 from drkit.steps.finding_log import FindingLog
+from drkit.vault.copies.copied_vault import CopiedVault
 from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
 
@@ -69,7 +70,8 @@ class _KnownRows:
 
 def verify_archive(archive: WalArchive, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None:
     """Check signatures and continuity, read the last day's archives, and with ``deep`` recover to a time in it."""
-    listing = archive.audit(now)
+    # In a locked copy, old base backups, their parents and their WAL expire in any order.
+    listing = archive.audit(now, only_newest_base=isinstance(archive.vaults[WAL], CopiedVault))
     with findings.collect("signatures and continuity of the WAL") as problems:
         problems.extend(dict.fromkeys(listing.damage.values()))
     for stream, records in listing.streams.items():
