@@ -44,7 +44,8 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bucket, target, expected = seaweedfs.create_bucket(), absent_database(), all_rows(site, small_database)
-    site.write({"shop": small_database}, targets={"shop": target})
+    # The name of the second database starts with that of the first, and its objects sort first.
+    site.write({"shop": small_database, "shop-0": database()}, targets={"shop": target, "shop-0": absent_database()})
     add_copy(site, bucket)
     point = site.run("backup", "--json").json()["id"]
     site.run("keys", "export")
