@@ -7,20 +7,26 @@ import shutil
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from drkit.common.clock import format_timestamp
+from drkit.backup.copy_run import CopyRequest, copy_backups
+from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.progress import PlainReporter
+from drkit.vault.copies.copy_index import CopiedArchive
+from drkit.vault.copies.copy_upload import CopyUpload
+from drkit.vault.points.signing import load_or_create_signer
 from tests.support.copied_site import add_copy, client_environment
 from tests.support.guide_reader import fill_in
 from tests.support.runbooks import guide, pages
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
+from tests.support.volume_site import volume_site
 from tests.support.waiting import until
 
 __all__ = ["seaweedfs"]
-pytestmark = pytest.mark.slow
 
 
 def all_rows(site: Site, database: str) -> list[Any]:
@@ -35,6 +41,7 @@ def next_second() -> str:
     return format_timestamp(datetime.fromtimestamp(second, UTC))
 
 
+@pytest.mark.slow
 def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     site: Site,
     small_database: str,
@@ -81,3 +88,35 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     owner.environment |= {"TIME": trusted_time, "POINT": point, "TARGET_DSN": site.postgres.address(by_hand)}
     owner.run_block(fill_in(guide("copies"), {"my-bucket/production": f"{bucket.name}/shop"}).blocks[1])
     assert all_rows(owner, by_hand) == expected
+
+
+@pytest.mark.hours
+def test_the_ids_in_a_forged_index_do_no_harm_on_the_owners_machine(tmp_path: Path, seaweedfs: S3Server) -> None:
+    """Caches are keyed by the ids of archives. The owner lists the points before setting ``ignore_after``."""
+    with volume_site(tmp_path) as volume:
+        settings = seaweedfs.create_bucket().settings(tmp_path, volumes=True)
+        volume.configure(copies={"offsite": settings})
+        volume.back_up()
+        site, copy = volume.site, volume.site.copies["offsite"]
+        copy_backups(site, CopyRequest(), SystemClock(), PlainReporter())
+        trusted_time = next_second()
+        next_second()
+
+        (index,) = copy.read_indexes(site.verifier).indexes
+        descriptor, precious = index.archives[-1], tmp_path / "escrow-key"
+        precious.touch()
+        for number, archive_id in enumerate((descriptor.archive_id, str(precious))):
+            name = descriptor.name.replace(".point", f".verified-{number}")
+            forged = CopiedArchive.model_construct(vault="cluster", name=name, archive_id=archive_id, comment="false")
+            upload = CopyUpload(copy, "attack", (), datetime.now(UTC))
+            contents = upload.start_index(datetime.now(UTC)).model_copy(update={"archives": (forged,)})
+            upload.seal(contents, load_or_create_signer(site.config, may_create=False))
+        for directory in ("vault", "XDG_CACHE_HOME"):
+            shutil.rmtree(tmp_path / directory)
+
+        for vault in ("", "offsite"):
+            site.list_backups(vault)
+        volume.configure(copies={"offsite": settings | {"ignore_after": trusted_time}})
+        volume.site.list_backups("")
+        assert precious.exists()
+        assert [point.id for point in volume.site.list_backups("offsite").catalog.points] == [index.point]

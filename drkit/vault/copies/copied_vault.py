@@ -99,7 +99,9 @@ class CopiedVault:
         self.name = vault.name
         self.error: DrkitError | None = None
         # A copy is behind its vault, so it must not be compared with this machine's records of the vault.
-        self.identity = vault.identity if fall_back else hashlib.sha256(vault.identity.encode()).hexdigest()[:16]
+        # What was cached before ``ignore_after`` was set may come from the intruder.
+        view = f"{vault.identity} {[str(copy.ignore_after) for copy in config.copies.values()]}"
+        self.identity = vault.identity if fall_back else hashlib.sha256(view.encode()).hexdigest()[:16]
         self.reporter: Reporter = PlainReporter()
 
     @property

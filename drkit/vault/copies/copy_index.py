@@ -14,8 +14,10 @@ from __future__ import annotations
 import gzip
 import zlib
 from collections.abc import Iterator, Sequence
+from typing import Annotated
 
 import pyrage
+from pydantic import Field
 
 from drkit.common.errors import VerificationFailed, WrongKey
 from drkit.common.values import Timestamp, Value
@@ -28,6 +30,8 @@ INDEX = "index"
 PASSPHRASE_FILE = "passphrase"  # noqa: S105 - a name
 """Among the files of a linked repository, the one that opens it."""
 
+_Hash = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+"""It becomes the name of a file, and a thief of the signing key can choose it."""
 AgeRecipient = pyrage.x25519.Recipient | pyrage.ssh.Recipient
 
 
@@ -37,7 +41,7 @@ class Piece(Value):
     key: str
     version: str
     size: int
-    sha256: str
+    sha256: _Hash
 
     @property
     def location(self) -> ObjectVersion:
@@ -52,7 +56,7 @@ class CopiedArchive(Value):
 
     vault: str
     name: str
-    archive_id: str
+    archive_id: _Hash
     comment: str = ""
     files: dict[str, Pieces] = {}
 

@@ -94,7 +94,7 @@ class CopyUpload:
     def seal(self, index: CopyIndex, signer: Signer) -> None:
         """Store the signed index, which makes the files visible to readers."""
         text = encode_record("copy", to_document(index), signer).encode()
-        self._put(index.key, encode_piece(text, self._recipients), "")
+        self._put(index.key, encode_piece(text, self._recipients), hashlib.sha256(text).hexdigest())
         self._journal.path.unlink(missing_ok=True)
         record = sealed_indexes(self._copy)
         locked = {key: until for key, until in record.read().items() if until > index.created}

@@ -145,7 +145,7 @@ class StoredCopy:
         An index is stored last, so it outlives its objects. A volume's record is stored before its repository.
         """
         unlocked = (piece for index in indexes if index.locked_until <= now for piece in index.pieces())
-        directories = {f"{self.root}{piece.key.split('/')[1]}/" for piece in unlocked}
+        directories = {f"{self.root}{piece.key.removeprefix(self.root).partition('/')[0]}/" for piece in unlocked}
         with process.thread_pool(_PARALLEL_READS, "list") as pool:
             present = set(chain.from_iterable(pool.map(self.bucket.versions, directories)))
 
