@@ -1,0 +1,56 @@
+"""The chart's job ``copy``, with only the files that its pod mounts. The vaults are directories."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from drkit.backup.escrow.export_bundle import keep_bundle
+from drkit.common import state
+from drkit.common.config.pod_config import COMPONENT_VARIABLE
+from drkit.common.errors import ClusterBusy
+from drkit.service.schedule.job_records import lock_name
+from tests.support.chart import REQUIRED, Installation
+from tests.support.s3_servers import S3Server, seaweedfs
+from tests.support.site import Site
+
+__all__ = ["seaweedfs"]
+
+
+@pytest.mark.hours
+def test_the_pod_copies_with_its_own_secrets_and_no_api(
+    site: Site, small_database: str, seaweedfs: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def with_local_vaults(file: Path) -> str:
+        file.write_text(re.sub(r"ssh://[^\"]+/\.", f"{site.path}/vaults", file.read_text()))
+        return f"--config={file}"
+
+    bucket = seaweedfs.create_bucket()
+    (site.path / "vaults").mkdir()
+    (site.path / "shop.dsn").write_text(site.postgres.address(small_database))
+    (site.path / "copies.key").write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    sections = {"databases": [{"name": "shop", "dsn": {"file": "shop.dsn"}}]}
+    machine = Installation(
+        site.path, monkeypatch, {**REQUIRED, **sections, "copies": {"far": bucket.settings(site.path)}}
+    )
+    keep_bundle(machine.config, "the bundle")
+    pod = machine.mount("copy", machine.collect())
+    without_cluster = {"cluster": {"name": "shop"}, "vaults": {"databases": REQUIRED["vaults"]["databases"]}}
+    site.config.write_text(json.dumps(without_cluster | sections))
+    site.run("backup", with_local_vaults(site.config))
+    shutil.rmtree(site.path / "state")
+    for file in filter(Path.is_file, site.path.iterdir()):
+        file.unlink()
+
+    monkeypatch.setenv("XDG_STATE_HOME", site.env()["XDG_STATE_HOME"])
+    site.environment[COMPONENT_VARIABLE] = "copy"
+    with state.exclusive_lock(lock_name("shop"), "the Deployment", 0, ClusterBusy, lambda _: None):
+        site.run("kubernetes", "job", "copy", with_local_vaults(pod))
+    assert bucket.versions("database-shop")
+    (bundle,) = bucket.versions("/escrow/")
+    assert bucket.call("get_object", Key=bundle["Key"])["Body"].read() == b"the bundle"
