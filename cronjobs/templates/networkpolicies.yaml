@@ -9,9 +9,13 @@
 {{- $ports := dict "api" (list 443 6443) "web" $web "mail" (list 25 465 587) "configured" $configured }}
 {{- $_ := set $ports "nodes" (list 22 (dig "cluster" "ssh" "port" "" .Values.AsMap)) }}
 {{- $_ := set $ports "copies" list }}
+{{- $proxies := pick $settings.env "HTTPS_PROXY" "https_proxy" "HTTP_PROXY" "http_proxy" | values | sortAlpha | compact }}
 {{- range .Values.copies }}
-  {{- $port := include "drkit.port" .url | default (hasPrefix "https" .url | ternary "443" "80") }}
-  {{- $_ := set $ports "copies" (append $ports.copies $port) }}
+  {{- range prepend $proxies .url }}
+    {{- $url := contains "://" . | ternary . (print "http://" .) }}
+    {{- $port := include "drkit.port" $url | default (hasPrefix "https" $url | ternary "443" "80") }}
+    {{- $_ := set $ports "copies" (append $ports.copies $port) }}
+  {{- end }}
 {{- end }}
 
 {{- range $name, $component := include "drkit.components" . | fromJson }}

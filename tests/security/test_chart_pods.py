@@ -103,7 +103,7 @@ def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
     expected |= {"backup-databases": vaults | api | configured, "prune": vaults | web}
     expected |= dict.fromkeys(("copy", "verify", "verify-deep"), vaults)
     for component in ("service", "copy", "verify", "verify-deep", "check"):
-        expected[component] = expected[component] | {443, 9000}
+        expected[component] = expected[component] | {443, 9000, 3128}  # the buckets, and HTTPS_PROXY
     release, ports = render(), {}
     policies = release.of_kind("NetworkPolicy")
     del policies["volume"]
