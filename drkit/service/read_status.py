@@ -98,7 +98,7 @@ def _read_here(
         jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
         scheduler=job_records.read_scheduler_facts(config),
         escrow=read_escrow_facts(config, site.file),
-        copies=read_copy_facts(site),
+        copies=read_copy_facts(site, listings.listings),
         deliveries=tuple(deliveries),
         unadopted=summary.restore_id if (summary := find_unadopted(config)) else "",
         targets=tuple(_assess_targets(site, listings, recorded, reporter)),

@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
+from drkit.service.read_status import read_status
 from drkit.sources.kinds import KINDS
 from drkit.steps.source import Source
 from drkit.vault.copies.copy_index import PIECE_BYTES
@@ -327,6 +328,30 @@ def test_volumes_are_left_out_unless_requested_and_an_old_lock_is_replaced(
         for vault in ("", "offsite"):
             point = volume.site.list_backups(vault).catalog.find("latest")
             assert (point.missing_sources, len(point.complete_sources)) == ((SOURCE,), 1)
+
+
+@pytest.mark.hours
+def test_a_recent_copy_does_not_hide_a_source_that_it_is_missing(
+    tmp_path: Path, bucket: S3Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def risks() -> list[str]:
+        status, _ = read_status(volume.site, PlainReporter())
+        return [finding.message for finding in status.findings if finding.subject == "copy/offsite"]
+
+    monkeypatch.setitem(KINDS, Notes.name, Notes(tmp_path))
+    with volume_site(tmp_path) as volume:
+        (volume.root / "file").write_text("content")
+        sources: list[Source] = [volume.cluster.source(volume.node), NoteSource("notes/list", volume.root / "file")]
+        create_point(volume.site, sources, ManualClock(datetime.now(UTC) - timedelta(days=3)), PlainReporter())
+        sources.append(NoteSource("notes/too-new-to-be-late", volume.root / "file"))
+        volume.configure(copies={"offsite": bucket.settings(tmp_path)})
+        copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter())
+        create_point(volume.site, sources, SystemClock(), PlainReporter())
+        assert risks() == []
+        volume.configure(copies={"offsite": bucket.settings(tmp_path, volumes=True)})
+        assert risks() == [f"the copy offsite has no recent backup of {SOURCE}"]
+        copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter())
+        assert risks() == []
 
 
 @pytest.mark.hours

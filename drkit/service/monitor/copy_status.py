@@ -3,32 +3,37 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 
+from drkit.backup.copy_run import sources_to_copy
 from drkit.backup.recoverability import longest_interval, max_age
 from drkit.common.config.copy_section import is_at_hetzner
 from drkit.common.config.model import Config
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import format_age, join_truncated
 from drkit.service.monitor.cluster_status import OVERDUE
 from drkit.service.monitor.status_facts import CopyFacts
+from drkit.vault.copies.copy_index import CopyIndex
 from drkit.vault.copies.stored_copy import StoredCopy
+from drkit.vault.points.catalog import Catalog, build_catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
+from drkit.vault.vault import VaultListing
 
 _UNSCHEDULED_SECONDS = 8 * 86400.0
 
 
-def read_copy_facts(site: Site) -> tuple[CopyFacts, ...]:
-    """List each copy. One that cannot be read is recorded as a fact instead of raising."""
+def read_copy_facts(site: Site, listings: Sequence[VaultListing] = ()) -> tuple[CopyFacts, ...]:
+    """Compare each copy with the vaults' listings. One that cannot be read is recorded as a fact instead of raising."""
     job = site.config.schedule.copies
     limit = max_age(longest_interval(job.cron) if job else None, _UNSCHEDULED_SECONDS)
-    return tuple(_read_facts(site, copy, limit) for copy in site.copies.values())
+    catalog = build_catalog(site.slug, listings if site.copies else (), site.verifier)
+    return tuple(_read_facts(site, copy, catalog, limit) for copy in site.copies.values())
 
 
-def _read_facts(site: Site, copy: StoredCopy, limit: float) -> CopyFacts:
+def _read_facts(site: Site, copy: StoredCopy, catalog: Catalog, limit: float) -> CopyFacts:
     try:
         listing = copy.read_indexes(site.verifier)
     except DrkitError as error:
@@ -44,7 +49,21 @@ def _read_facts(site: Site, copy: StoredCopy, limit: float) -> CopyFacts:
         copied=newest.created,
         locked_until=newest.locked_until,
         age_limit=limit,
+        overdue_sources=_overdue_sources(site, copy, catalog, points, datetime.now(UTC) - timedelta(seconds=limit)),
     )
+
+
+def _overdue_sources(
+    site: Site, copy: StoredCopy, catalog: Catalog, indexes: Iterable[CopyIndex], since: datetime
+) -> tuple[str, ...]:
+    """Return the sources that had a backup before a time, and were not copied since."""
+    try:
+        due = {source.name for sources in sources_to_copy(site, catalog, copy.settings).values() for source in sources}
+    except NoSuchPoint:
+        return ()
+    old = {source.name for point in catalog.points if point.created < since for source in point.restorable_sources}
+    copied = {name for index in indexes if index.created >= since for name in index.sources}
+    return tuple(sorted((due & old) - copied))
 
 
 def check_copies(copies: Iterable[CopyFacts], now: datetime) -> Iterator[Finding]:
@@ -62,6 +81,9 @@ def check_copies(copies: Iterable[CopyFacts], now: datetime) -> Iterator[Finding
             yield Finding(subject=subject, message=text, hint="drkit copy", code=OVERDUE)
         elif copy.locked_until <= now:
             yield Finding(subject=subject, message=f"the lock of the copy {copy.name} has ended", hint="drkit copy")
+        elif copy.overdue_sources:
+            text = f"the copy {copy.name} has no recent backup of {join_truncated(copy.overdue_sources, 3)}"
+            yield Finding(subject=subject, message=text, hint="drkit copy", code=OVERDUE)
 
 
 def check_one_account(config: Config, backups: Iterable[SourceEntry]) -> Iterator[Finding]:

@@ -67,6 +67,7 @@ class CopyFacts:
     copied: Timestamp | None = None
     locked_until: Timestamp | None = None
     age_limit: float = 0.0
+    overdue_sources: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
