@@ -300,9 +300,12 @@ def test_check_reads_the_lifecycle_rule(site: Site, small_database: str, bucket:
     site.write({"shop": small_database})
     add_copy(site, bucket)
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 30}}
+    complete = rule | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
     for rules, severity in (
         ([rule], "warning"),
-        ([rule | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}], "ok"),
+        ([complete | {"Filter": {"And": {"Prefix": "logs/", "ObjectSizeGreaterThan": 1}}}], "warning"),
+        ([complete | {"Filter": {"Tag": {"Key": "temporary", "Value": "true"}}}], "warning"),
+        ([complete], "ok"),
     ):
         bucket.call("put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": rules})
         assert checks(site)["lifecycle of copy offsite"][0] == severity

@@ -174,6 +174,7 @@ class LockedBucket:
             rule
             for rule in rules
             if rule.get("Status") == "Enabled"
+            and rule.get("Filter", {}).keys() <= {"Prefix"}  # a filter by tag or size leaves objects out
             and (self._prefix + prefix).startswith(rule.get("Filter", rule).get("Prefix", ""))
         ]
         hidden = min(filter(None, (rule.get("Expiration", {}).get("Days") for rule in rules)), default=0)
