@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,8 @@ from drkit.common.progress import make_reporter
 from drkit.common.text_format import format_age, format_size
 from drkit.service.schedule.jobs import CronSchedule, next_due_time
 from drkit.vault.copies.stored_copy import StoredCopy, open_copies
-from drkit.vault.site import Site, open_site
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.site import open_site
 
 _DAY = timedelta(days=1)
 _MONTH = 30 * _DAY
@@ -64,7 +66,8 @@ def _estimate_size(file: Path, name: str) -> Finding:
     except (NoRepository, NoSuchPoint):
         return skipped("there is no backup yet")
     each = sum(source.size for sources in points.values() for source in sources)
-    runs, wal = _runs_in_a_month(site.config, now), _wal_of_a_month(site, now) if settings.wal else 0
+    archived = [part.entry for part in archived_parts(site, make_reporter())] if settings.wal else []
+    runs, wal = _runs_in_a_month(site.config, now), wal_of_a_month(archived, timedelta(seconds=settings.keep), now)
     month = runs * each + wal
     parts = f"{runs} × {format_size(each)}" + (f", and {format_size(wal)} of WAL" if wal else "")
     locked = month * settings.keep / _MONTH.total_seconds()
@@ -84,7 +87,8 @@ def _runs_in_a_month(config: Config, now: datetime) -> int:
     return runs
 
 
-def _wal_of_a_month(site: Site, now: datetime) -> float:
-    entries = [part.entry for part in archived_parts(site, make_reporter())]
+def wal_of_a_month(entries: Sequence[SourceEntry], keep: timedelta, now: datetime) -> float:
+    """Return the bytes that a month uploads. What stays in the vault is copied again after half of each lock."""
     oldest = min((entry.started for entry in entries if entry.started), default=now)
-    return sum(entry.size for entry in entries) * (_MONTH / max(now - oldest, _DAY))
+    period = min(max(now - oldest, _DAY), keep / 2)
+    return sum(entry.size for entry in entries) * (_MONTH / period)

@@ -14,6 +14,7 @@ from drkit.service.monitor.cluster_status import AT_RISK, SAFE
 from drkit.service.monitor.copy_status import check_one_account
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import CopyFacts
+from drkit.setup.checks.copy_checks import wal_of_a_month
 from drkit.vault.points.descriptor import LinkedArchive
 from tests.support.builders import NOON, source
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
@@ -60,6 +61,12 @@ def test_a_copy_must_be_readable_recent_and_locked(changes: dict[str, Any], reas
     copy = CopyFacts(name="far", points=1, copied=NOON, locked_until=NOON + DAY, age_limit=DAY.total_seconds())
     status = assess_status(make_facts(GOOD_POINT, copies=(replace(copy, **changes),)))
     assert [reason in text for text in status.reasons] == ([True] if reason else [])
+
+
+@pytest.mark.parametrize(("keep", "uploads"), [(30, 1), (10, 2), (2, 10)])
+def test_the_estimate_counts_the_wal_that_is_copied_again(keep: int, uploads: int) -> None:
+    ten_days = [source().replace(size=100, started=NOON - age * DAY) for age in range(1, 11)]
+    assert wal_of_a_month(ten_days, keep * DAY, NOON) == 30 * 100 * uploads
 
 
 @pytest.mark.parametrize(
