@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
 from drkit.service.read_status import read_status
 from drkit.sources.kinds import KINDS
+from drkit.sources.postgres.wal.wal_archiver import back_up_stream
 from drkit.steps.source import Source
 from drkit.vault.copies.copy_index import PIECE_BYTES
 from drkit.vault.site import open_site
@@ -419,3 +421,21 @@ def test_a_missing_base_backup_does_not_hold_up_the_wal(shop: Shop, bucket: S3Bu
     assert f"{base} is missing" in site.run("copy", "--only-wal", expect=15).err
     assert bucket.versions(".wal-")
     assert len(bucket.versions("/index/")) == 1
+
+
+@pytest.mark.hours
+def test_a_gap_in_the_vaults_wal_names_the_copy_before_any_loss(shop: Shop, bucket: S3Bucket) -> None:
+    site = shop.site
+    add_copy(site, bucket, wal=True)
+    site.run("backup")
+    archive = replace(shop.archive, vaults=open_site(site.config).vaults)
+    for note in "abc":
+        shop.write(note, switch=True)
+        back_up_stream(archive, shop.stream)
+    site.run("keys", "export")
+    site.run("copy")
+    shop.crash()
+    site.borg("delete", f"{site.path}/vault-wal::{archive.read().records[-2].name}")
+    assert "--from-vault offsite" in site.run("restore", "--to", "spare", expect=15).err
+    site.run("restore", "--to", "spare", "--from-vault", "offsite")
+    assert shop.restored() == ["a", "b", "c"]

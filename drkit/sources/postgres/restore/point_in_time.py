@@ -134,6 +134,7 @@ class PointInTimeRecovery:
         self._decided = {*dict(request.take), *request.give_up}
         self._losses: list[DrkitError] = []
         self._dropped: list[_Subject] = []
+        self._is_damaged = False
         self.warnings: list[str] = []
         self.omitted: list[str] = []
 
@@ -198,7 +199,11 @@ class PointInTimeRecovery:
         reported = self._earlier_errors or ""
         if not all(self._accepts_any or mask(loss.message.partition(": ")[0] + ": ") in reported for loss in losses):
             accepted = "".join(f"{text}\n" for text in self.warnings if text.startswith(_ACCEPTED))
-            raise combine_losses(losses, f"{accepted}nothing was changed")
+            error = combine_losses(losses, f"{accepted}nothing was changed")
+            copies = [name for name, copy in self._archive.config.copies.items() if copy.wal]
+            if copies and self._is_damaged and not self._request.from_vault:
+                error.hint = f"the copy may have the missing WAL: --from-vault {copies[0]}\n{error.hint}"
+            raise error
         self.warnings += [f"{_ACCEPTED}{loss.message}" for loss in losses]
         self._accepts_any &= not losses
 
@@ -209,6 +214,7 @@ class PointInTimeRecovery:
         except DrkitError as error:
             failure = error
         self.warnings += dict.fromkeys(listing.damage.values())
+        self._is_damaged = bool(listing.damage)
         config, at, subjects = self._archive.config, self._request.at, []
         entries = {source_of(entry): entry for entry in config.databases}
         archived = {source for record in listing.records for mark in record.marks for source in mark.sources}
