@@ -7,7 +7,8 @@ import os
 import re
 import shutil
 from collections.abc import Callable
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,9 @@ from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
+from drkit.service.read_status import read_status
 from drkit.sources.kinds import KINDS
+from drkit.sources.postgres.wal.wal_archiver import back_up_stream
 from drkit.steps.source import Source
 from drkit.vault.copies.copy_index import PIECE_BYTES
 from drkit.vault.site import open_site
@@ -299,9 +302,12 @@ def test_check_reads_the_lifecycle_rule(site: Site, small_database: str, bucket:
     site.write({"shop": small_database})
     add_copy(site, bucket)
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 30}}
+    complete = rule | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
     for rules, severity in (
         ([rule], "warning"),
-        ([rule | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}], "ok"),
+        ([complete | {"Filter": {"And": {"Prefix": "logs/", "ObjectSizeGreaterThan": 1}}}], "warning"),
+        ([complete | {"Filter": {"Tag": {"Key": "temporary", "Value": "true"}}}], "warning"),
+        ([complete], "ok"),
     ):
         bucket.call("put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": rules})
         assert checks(site)["lifecycle of copy offsite"][0] == severity
@@ -327,6 +333,30 @@ def test_volumes_are_left_out_unless_requested_and_an_old_lock_is_replaced(
         for vault in ("", "offsite"):
             point = volume.site.list_backups(vault).catalog.find("latest")
             assert (point.missing_sources, len(point.complete_sources)) == ((SOURCE,), 1)
+
+
+@pytest.mark.hours
+def test_a_recent_copy_does_not_hide_a_source_that_it_is_missing(
+    tmp_path: Path, bucket: S3Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def risks() -> list[str]:
+        status, _ = read_status(volume.site, PlainReporter())
+        return [finding.message for finding in status.findings if finding.subject == "copy/offsite"]
+
+    monkeypatch.setitem(KINDS, Notes.name, Notes(tmp_path))
+    with volume_site(tmp_path) as volume:
+        (volume.root / "file").write_text("content")
+        sources: list[Source] = [volume.cluster.source(volume.node), NoteSource("notes/list", volume.root / "file")]
+        create_point(volume.site, sources, ManualClock(datetime.now(UTC) - timedelta(days=3)), PlainReporter())
+        sources.append(NoteSource("notes/too-new-to-be-late", volume.root / "file"))
+        volume.configure(copies={"offsite": bucket.settings(tmp_path)})
+        copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter())
+        create_point(volume.site, sources, SystemClock(), PlainReporter())
+        assert risks() == []
+        volume.configure(copies={"offsite": bucket.settings(tmp_path, volumes=True)})
+        assert risks() == [f"the copy offsite has no recent backup of {SOURCE}"]
+        copy_backups(volume.site, CopyRequest(), SystemClock(), PlainReporter())
+        assert risks() == []
 
 
 @pytest.mark.hours
@@ -391,3 +421,21 @@ def test_a_missing_base_backup_does_not_hold_up_the_wal(shop: Shop, bucket: S3Bu
     assert f"{base} is missing" in site.run("copy", "--only-wal", expect=15).err
     assert bucket.versions(".wal-")
     assert len(bucket.versions("/index/")) == 1
+
+
+@pytest.mark.hours
+def test_a_gap_in_the_vaults_wal_names_the_copy_before_any_loss(shop: Shop, bucket: S3Bucket) -> None:
+    site = shop.site
+    add_copy(site, bucket, wal=True)
+    site.run("backup")
+    archive = replace(shop.archive, vaults=open_site(site.config).vaults)
+    for note in "abc":
+        shop.write(note, switch=True)
+        back_up_stream(archive, shop.stream)
+    site.run("keys", "export")
+    site.run("copy")
+    shop.crash()
+    site.borg("delete", f"{site.path}/vault-wal::{archive.read().records[-2].name}")
+    assert "--from-vault offsite" in site.run("restore", "--to", "spare", expect=15).err
+    site.run("restore", "--to", "spare", "--from-vault", "offsite")
+    assert shop.restored() == ["a", "b", "c"]
