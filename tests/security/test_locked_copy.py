@@ -90,7 +90,7 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     assert all_rows(owner, by_hand) == expected
 
 
-@pytest.mark.hours
+@pytest.mark.slow
 def test_the_ids_in_a_forged_index_do_no_harm_on_the_owners_machine(tmp_path: Path, seaweedfs: S3Server) -> None:
     """Caches are keyed by the ids of archives. The owner lists the points before setting ``ignore_after``."""
     with volume_site(tmp_path) as volume:
