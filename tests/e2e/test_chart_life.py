@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -62,14 +63,15 @@ def test_life_in_the_cluster(world: World) -> None:
     lose_a_patch(world)
     read_status_with_only_a_kubeconfig(world, machine)
 
-    world.write("before the disaster")
+    world.write("before the disaster")  # after the last dump, so only the WAL has the row
+    written = time.monotonic()
     album.add_photos(PHOTOS_BYTES)
     files = album.run(DESCRIBE_FILES)
     back_up_with_an_interruption(world, machine)
     verify_from_the_console(world, machine)
-    machine.type("drkit schedule once backup/databases")
     assert restore_with_borg_alone(machine) == files
     restore_a_photo_in_a_job(album, machine)
+    until(lambda: time.monotonic() - written > wal_lag(world), 180, 2)
     key = machine.read("/media/OTHER_DRIVE/*")
     machine = restore_on_blank_machine(world, machine)
     machine.write("key", key)

@@ -39,7 +39,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])
 
 
-@pytest.mark.slow
+@pytest.mark.hours  # in CI, test_chart_life restores a cluster from its WAL
 def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     name = f"{lab_user.prefix}-minute"
     try:
