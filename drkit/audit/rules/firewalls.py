@@ -23,6 +23,7 @@ from drkit.audit.rules.rule import (
     shell_command,
 )
 from drkit.cluster.kube import fields
+from drkit.providers import naming
 from drkit.providers.hetzner.project import target_matches
 
 _RUNBOOK: Final = runbook_path("network")
@@ -170,8 +171,9 @@ def _check_no_firewall(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for name, server in _public_servers(snapshot):
         if _server_firewalls(snapshot, server):
             continue
-        has_open_ipv6 = fields.text(server, "public_net", "ipv6", "ip") and not snapshot.has_ipv6_firewall
-        if snapshot.has_local_firewall and has_open_ipv6:
+        # A server that was added after the restore, for example by the autoscaler, does not have its unit.
+        filters_ipv6 = snapshot.has_ipv6_firewall and naming.CREATED_BY in fields.mapping(server, "labels")
+        if snapshot.has_local_firewall and fields.text(server, "public_net", "ipv6", "ip") and not filters_ipv6:
             yield AuditFinding(
                 subject=f"server {name}",
                 message="hetzner-k3s's local firewall filters only IPv4: every listening port is exposed over IPv6",

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from drkit.providers import naming
 from tests.support.audit.cluster_changes import server_args, update_servers
 from tests.support.audit.reference_cluster import (
     PLANS,
@@ -97,5 +98,13 @@ def test_local_firewall_protects_only_ipv4(ipv6: dict[str, str] | None) -> None:
 
     findings = rule_findings(hardened(change_project=change, has_local_firewall=True), "no-firewall")
     assert {"over IPv6" in finding.message for finding in findings} == ({True} if ipv6 else set())
+
+
+def test_only_the_servers_of_a_restore_filter_ipv6() -> None:
+    def change(project: dict[str, Any]) -> None:
+        project["firewalls"].clear()
+        update_servers(public_net={"ipv6": {"ip": "2001:db8::/64"}}, labels={naming.CREATED_BY: "restore-1"})(project)
+        project["servers"][-1]["labels"] = {}
+
     restored = hardened(change_project=change, has_local_firewall=True, has_ipv6_firewall=True)
-    assert not rule_findings(restored, "no-firewall")
+    assert [finding.subject for finding in rule_findings(restored, "no-firewall")] == ["server k3s-s2"]
