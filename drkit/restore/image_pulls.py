@@ -11,6 +11,7 @@ from functools import partial
 from drkit.cluster.image_names import full_image_name
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_items
+from drkit.cluster.views.pod_view import PodView
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import first_lines, join_truncated, printable
@@ -111,25 +112,15 @@ def _policy_command(pod: Object, saved: Collection[str]) -> str:
             is_saved = full_image_name(fields.text(container, "image")) in saved
             if is_saved and fields.text(container, "imagePullPolicy") == "Always":
                 changes.setdefault(key, []).append({"name": container["name"], "imagePullPolicy": "IfNotPresent"})
-    if not changes or not (workload := _workload_of(pod)):
+    kind, _, name = PodView.of(pod).workload.partition("/")
+    if not changes or kind not in {"Deployment", "StatefulSet", "DaemonSet"}:
         return ""
     kubectl = ("kubectl", "-n", fields.namespace(pod))
     patch = json.dumps({"spec": {"template": {"spec": changes}}}, separators=(",", ":"))
-    command = shlex.join((*kubectl, "patch", workload, "-p", patch))
-    if workload.startswith("statefulset/"):  # its controller does not replace a pod that has never been ready
+    command = shlex.join((*kubectl, "patch", f"{kind.lower()}/{name}", "-p", patch))
+    if kind == "StatefulSet":  # its controller does not replace a pod that has never been ready
         return f"{command} && {shlex.join((*kubectl, 'delete', f'pod/{fields.name(pod)}'))}"
     return command
-
-
-def _workload_of(pod: Object) -> str:
-    """Return the pod's Deployment, StatefulSet or DaemonSet as kubectl names it; empty if it has none."""
-    for owner in fields.items(pod, "metadata", "ownerReferences"):
-        kind, name = fields.text(owner, "kind"), fields.text(owner, "name")
-        if kind == "ReplicaSet" and (suffix := fields.labels(pod).get("pod-template-hash")):
-            return f"deployment/{name.removesuffix(f'-{suffix}')}"
-        if kind in {"StatefulSet", "DaemonSet"}:
-            return f"{kind.lower()}/{name}"
-    return ""
 
 
 def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:
