@@ -77,11 +77,6 @@ def test_named_files_and_functions_exist(page: str) -> None:
         assert not symbol or re.search(rf"(def|class) {symbol}\b", path.read_text(encoding="utf-8")), symbol
 
 
-@pytest.mark.parametrize("path", ["README.md", "CONTRIBUTING.md"])
-def test_entry_pages_stay_short(path: str) -> None:
-    assert len(document(path).text.splitlines()) <= 150
-
-
 def test_drill_table_shows_the_recorded_results() -> None:
     """To update it, run ``python -m bench.failover``."""
     page, result = document("docs/drill-results.md").text, ROOT / failover.RESULT

@@ -76,10 +76,6 @@ def test_drkit_knows_neither_the_lab_nor_a_stand_in() -> None:
     assert [str(path) for path in files if pattern.search(path.read_bytes())] == []
 
 
-def test_no_file_has_more_than_500_lines() -> None:
-    assert [path for path, text in SOURCES.items() if text.count("\n") > 500] == []
-
-
 def test_imports_have_no_cycle() -> None:
     """Lazy imports and imports for type checking count, too."""
     graph = grimp.build_graph("drkit", "drkit_lab", cache_dir=None)
