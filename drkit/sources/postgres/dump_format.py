@@ -48,6 +48,7 @@ _TABLE_OPTION = re.compile(
 )
 _NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
 """Reserved since version 16. pg_dump prints keywords in upper case, so this is a name."""
+_GRANTED_LARGE_OBJECT = re.compile(rb'(?P<role>"[^"]*")|LARGE OBJECT \d+')
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
 _CREATE_DOMAIN = re.compile(r'CREATE DOMAIN ((?:"[^"]*"|[^" ])+) AS ')
 _NAME_AND_TYPE = r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)'
@@ -248,6 +249,14 @@ def _split_domain(definition: str) -> tuple[str, dict[str, str]]:
     return f"{head};\n", statements
 
 
+def _with_large_objects(privileges: TocEntry, oids: bytes) -> TocEntry:
+    definition = _GRANTED_LARGE_OBJECT.sub(
+        lambda match: match["role"] or b"LARGE OBJECT " + oids, privileges.definition
+    )
+    # pg_restore recognizes a group by the plural.
+    return replace(privileges, tag=privileges.tag.replace(b"OBJECTS", b"OBJECT"), definition=definition)
+
+
 def _integer(value: int) -> bytes:
     return bytes([value < 0]) + abs(value).to_bytes(4, "little")
 
@@ -317,6 +326,8 @@ class DumpReader:
         entries: list[TocEntry] = []
         for _ in range(self._integer()):
             entries.append(self._entry(version, offset_bytes, entries[-1].section if entries else PRE_DATA))
+
+        entries = list(self._name_granted_large_objects(entries))
         setup = tuple(entry for entry in entries if entry.kind in _SETUP_KINDS)
         return Toc(
             header=header + b"".join(map(_string, (database, server, client))),
@@ -325,6 +336,30 @@ class DumpReader:
             setup=setup,
             entries=tuple(entry for entry in entries if entry.kind not in _SETUP_KINDS),
         )
+
+    def _name_granted_large_objects(self, entries: Sequence[TocEntry]) -> Iterator[TocEntry]:
+        """Turn the privileges of each group of large objects into statements that need no other entry.
+
+        Since version 17, they name only the first object. pg_restore repeats them for the objects of another entry
+        (``IssueACLPerBlob``), and fails if that one is not in the same TOC.
+        """
+        groups = {entry.id: entry for entry in entries if entry.kind == "BLOB METADATA"}
+
+        for entry in entries:
+            is_grouped = entry.kind == "ACL" and entry.tag.startswith(b"LARGE OBJECTS ")
+            group = groups.get(entry.dependencies[0]) if is_grouped and entry.dependencies else None
+            if group is None:
+                yield entry
+                continue
+
+            oids = b", ".join(group.definition.split())
+            self._overhead += len(oids) * entry.definition.count(b"LARGE OBJECT")
+            self._require_memory_for(0)
+            yield _with_large_objects(entry, oids)
+
+    def _require_memory_for(self, size: int) -> None:
+        if self.offset + self._overhead + size > _MAX_TOC_BYTES:
+            raise UnsupportedDump(f"the table of contents needs more than {_MAX_TOC_BYTES} bytes of memory")
 
     def _entry(self, version: tuple[int, ...], offset_bytes: int | None, current_section: int) -> TocEntry:
         return TocEntry(
@@ -435,8 +470,7 @@ class DumpReader:
     def _string(self) -> bytes | None:
         size = self._integer()
         self._overhead += _STRING_OVERHEAD_BYTES
-        if self.offset + self._overhead + max(size, 0) > _MAX_TOC_BYTES:
-            raise UnsupportedDump(f"the table of contents needs more than {_MAX_TOC_BYTES} bytes of memory")
+        self._require_memory_for(max(size, 0))
         return None if size < 0 else self._take(size)
 
     def _text(self) -> bytes:

@@ -346,7 +346,7 @@ class DumpLoad:
         remaining = []
         for error in errors:
             entry = self._entry(error)
-            if entry is None or entry.kind not in _PRIVILEGES or entry.tag.startswith(b"LARGE OBJECTS"):
+            if entry is None or entry.kind not in _PRIVILEGES:
                 remaining.append(error)
                 continue
             what = f"privileges on {'.'.join(filter(None, self._toc.name(entry)))}"

@@ -280,7 +280,7 @@ def _with_entry_id(entry: TocEntry) -> TocEntry:
     if entry.kind == TABLE_DATA:
         return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
     # pg_restore parses the definitions of large objects.
-    if not entry.definition or entry.kind.startswith("BLOB") or entry.tag.startswith(b"LARGE OBJECT"):
+    if not entry.definition or entry.kind.startswith("BLOB"):
         return entry
     return replace(entry, definition=b"%s\n/* %s */\n" % (entry.definition, marker))
 
