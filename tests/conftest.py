@@ -22,7 +22,6 @@ from psycopg import sql
 from drkit.common import process, progress, redaction
 from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.sources.postgres.restore.staging_database import staging_name
-from drkit_lab import postgres as lab_postgres
 from drkit_lab.docker_engine import connect
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
@@ -31,7 +30,7 @@ from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
-from tests.support.postgres import stand_in_image
+from tests.support.postgres import stand_in_image, versions
 from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable
@@ -121,10 +120,17 @@ def lab_directory() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _default_postgresql() -> Iterator[None]:
+    """Give every test the reference cluster's version of PostgreSQL, whatever this machine has."""
+    with versions.on_path(versions.DEFAULT):
+        yield
+
+
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
     """Run the shared PostgreSQL server. Each test creates its own databases in it."""
-    with lab_postgres.server(lab_directory) as running:
+    with versions.run_server(lab_directory) as running:
         yield running
 
 

@@ -26,10 +26,13 @@ ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")
 
 _DOWNLOAD_SECONDS = 1800.0
 _DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+_SYSTEM_CACHE = Path("/var/cache/drkit-lab")
 
 KUBERNETES_VERSION = "1.34.3"
 HELM_VERSION = "4.2.0"
 ETCD_VERSION = "3.5.16"
+POSTGRESQL_MAJOR = 17
+"""The version of the reference cluster, of the lab's images, and of the tests."""
 
 
 def ensure_kubernetes() -> dict[str, Path]:
@@ -76,12 +79,23 @@ def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path
     return prefix
 
 
-def install_postgresql(cache: Path | None = None, major: int = 17) -> Path:
-    """Return the ``bin`` directory of PostgreSQL, by default of the version that the lab's images have."""
-    if cache:
-        (cache / "packages").mkdir(exist_ok=True)  # a private directory would hide it from an unprivileged server
-    download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*"])
-    return _install_once(f"postgresql-{major}", download, cache) / "bin"
+def install_postgresql(major: int = POSTGRESQL_MAJOR) -> Path:
+    """Return the ``bin`` directory of PostgreSQL with pgvector and PostGIS. The first call downloads about 100 MB.
+
+    Raises:
+        PreflightFailed: this version is not cached and cannot be downloaded.
+    """
+    download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*", "pgvector", "postgis"])
+    return _install_once(f"postgresql-{major}-with-extensions", download, _cache_for_servers()) / "bin"
+
+
+def _cache_for_servers() -> Path:
+    """Return a cache that servers can read. Root runs them as another user, who cannot enter root's home."""
+    if os.geteuid() != 0:
+        return cache_dir()
+
+    (_SYSTEM_CACHE / "packages").mkdir(parents=True, exist_ok=True)
+    return _SYSTEM_CACHE
 
 
 def ensure_etcd() -> Path:

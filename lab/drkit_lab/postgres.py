@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +15,7 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, unprivileged_user, wait_until_ready
+from drkit_lab.packages import POSTGRESQL_MAJOR
 from drkit_lab.ports import free_port
 
 _SUPERUSER = "postgres"
@@ -41,15 +42,18 @@ class LabPostgres:
         return f"postgresql://{quote(user, safe='')}:{secret}@127.0.0.1:{self.port}/{quote(database, safe='')}"
 
 
-def newest_major() -> int:
-    """Return the newest installed major version of the PostgreSQL server.
+def default_major() -> int:
+    """Return the reference cluster's major version if its server is installed, and otherwise the newest one.
 
     Raises:
         PreflightFailed: no server is installed.
     """
-    for major in range(30, 12, -1):
-        if programs.find_server_bin_dir(major) is not None:
-            return major
+    installed = programs.installed_server_versions()
+    if POSTGRESQL_MAJOR in installed:
+        return POSTGRESQL_MAJOR
+    if installed:
+        return max(installed)
+
     raise PreflightFailed(
         "PostgreSQL server programs not found", "install them (Debian: postgresql), or run: make setup"
     )
@@ -57,17 +61,22 @@ def newest_major() -> int:
 
 @contextmanager
 def server(
-    directory: Path, major: int | None = None, settings: Mapping[str, str] | None = None
+    directory: Path,
+    major: int | None = None,
+    settings: Mapping[str, str] | None = None,
+    *,
+    bin_dirs: Sequence[Path] = (),
 ) -> Iterator[LabPostgres]:
     """Run a new server for the duration of the context.
 
     Args:
         directory: an existing directory for the data. The caller removes it.
-        major: the major version. Defaults to the newest installed one.
+        major: the major version. Defaults to ``default_major``.
         settings: additional settings for ``postgresql.conf``.
+        bin_dirs: where to look for the programs first.
     """
-    version = newest_major() if major is None else major
-    bin_dir = programs.find_server_bin_dir(version)
+    version = default_major() if major is None else major
+    bin_dir = programs.find_server_bin_dir(version, bin_dirs)
     if bin_dir is None:
         raise PreflightFailed(f"PostgreSQL {version} is not installed", f"install it (Debian: postgresql-{version})")
     user = unprivileged_user()

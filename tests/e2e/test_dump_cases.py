@@ -6,7 +6,6 @@ REPAIR: fixes the cause on the target; the reported statements must then complet
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import replace
@@ -27,7 +26,7 @@ from drkit.sources.postgres.restore.single_table import restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
 from drkit.steps.request import TableRequest
-from drkit_lab import packages
+from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -215,33 +214,21 @@ def test_extension_bound_to_the_database_name(
     assert "a scratch server cannot test extension" in report.warnings[0]
 
 
-@pytest.fixture
-def two_versions(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
-    """Provide versions on both sides of 17, whose pg_restore sends a setting that older servers do not know."""
-    installed = programs.installed_server_versions()
-    if installed[-1] < 17 or installed[0] >= 17:
-        bin_dir = packages.install_postgresql(lab_directory, 17 if installed[-1] < 17 else 16)
-        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
-    programs._find_installed.cache_clear()
-    yield programs.installed_server_versions()
-    programs._find_installed.cache_clear()
+def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Since version 17, pg_restore sends a setting that older servers do not know."""
+    find = programs.find_client
+    monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, versions.DEFAULT, extra))
 
-
-def test_newer_client_programs(
-    lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, two_versions: list[int]
-) -> None:
-    majors, find = two_versions, programs.find_client
-    monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, majors[-1], extra))
-    with start_server(lab_directory, majors[0]) as case_server:
+    with start_server(lab_directory, versions.OLDEST) as case_server:
         case_server.create(INVOICES + "create index on invoice (id)")
         backup = back_up(case_server.access(), tmp_path)
-        assert f"needs pg_restore {majors[-1]}" in backup.entry.details["warnings"][0]
+        assert f"needs pg_restore {versions.DEFAULT}" in backup.entry.details["warnings"][0]
         for prepare in (case_server.clear, case_server.create):
             prepare()
             assert backup.restore(case_server.access()).refused == []
         request = TableRequest(table="invoice", new_name="copy")
         assert restore_table(backup.target(case_server.access()), backup.origin, request)[1] == 100
-    assert verify_deep(backup).problems == ()
+        assert verify_deep(backup).problems == ()
 
 
 def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:

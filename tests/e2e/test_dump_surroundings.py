@@ -18,8 +18,8 @@ from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.load import refused_rows
 from drkit.sources.postgres.restore import cnpg_clone, load_and_verify, target_database
-from drkit_lab import packages
 from drkit_lab.postgres import LabPostgres
+from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -61,15 +61,6 @@ def target(second_server: CaseServer) -> CaseServer:
     second_server.clear()
     second_server.sql("alter role shop nocreatedb nocreaterole connection limit -1", "postgres")
     return second_server
-
-
-@pytest.fixture
-def version_17(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if programs.installed_server_versions()[-1] < 17:
-        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{packages.install_postgresql(lab_directory)}")
-    programs._find_installed.cache_clear()
-    yield
-    programs._find_installed.cache_clear()
 
 
 @pytest.fixture
@@ -259,11 +250,7 @@ def test_check_warns_of_missing_client_programs(
     newer.chmod(0o755)
     monkeypatch.setenv("PATH", f"{newer.parent}:/usr/bin")
     monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
-    programs._find_installed.cache_clear()
-    try:
-        note = check.action()
-    finally:
-        programs._find_installed.cache_clear()
+    note = check.action()
     assert isinstance(note, Finding)
     assert note.severity == "warning"
     assert f"postgresql-client-{postgres.major}" in note.hint
@@ -291,7 +278,6 @@ def test_files_with_another_collation_version_are_not_cloned(target: CaseServer)
         cnpg_clone._require_same_collations(access)
 
 
-@pytest.mark.usefixtures("version_17")
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, route: str) -> None:
     with start_server(lab_directory) as server:
@@ -309,20 +295,22 @@ def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, ro
     assert verify_deep(backup).problems == ()
 
 
-@pytest.mark.usefixtures("version_17")
-def test_newer_target(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
-    source.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
-        create index on job ("system_user"); create view users as table job;
-        create unlogged table cache (id int) partition by list (id); create table rest partition of cache default""")
-    backup = back_up(source.access(), tmp_path)
-    with start_server(lab_directory) as newer:
+def test_newer_target(lab_directory: Path, tmp_path: Path) -> None:
+    with start_server(lab_directory, versions.OLDEST) as older:
+        older.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
+            create index on job ("system_user"); create view users as table job;
+            create unlogged table cache (id int) partition by list (id);
+            create table rest partition of cache default""")
+        backup = back_up(older.access(), tmp_path)
+
+    with start_server(lab_directory, versions.NEWEST) as newer:
         assert backup.restore(newer.access()).refused == []
         assert newer.sql("table users") == [("system_user",)]
 
 
 def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_path: Path) -> None:
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
-    with start_server(lab_directory, None, **settings) as server:
+    with start_server(lab_directory, versions.DEFAULT, **settings) as server:
         server.create("""create extension pg_cron; create table tick ();
             select cron.schedule('* * * * *', 'insert into public.tick default values')""")
         backup, access = back_up(server.access(), tmp_path), server.access()

@@ -7,19 +7,15 @@ import platform
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import psycopg
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import postgres as lab_postgres
 from drkit_lab.docker_engine import connect
 from drkit_lab.image_build import ensure_base
 from drkit_lab.image_recipes import oci_architecture
-from drkit_lab.packages import install_postgresql
 from drkit_lab.ports import free_port
 from tests.support import ROOT
 from tests.support.site import Site, finish
@@ -91,19 +87,8 @@ def foreign_server() -> Iterator[tuple[str, Any]]:
         container.remove(force=True)
 
 
-@pytest.fixture
-def site_with_postgresql_17(tmp_path: Path, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setenv("PATH", str(install_postgresql(lab_directory)), prepend=":")
-    with TemporaryDirectory(dir=lab_directory) as directory:
-        Path(directory).chmod(0o755)
-        with lab_postgres.server(Path(directory), 17) as spare:
-            yield Site(tmp_path, spare)
-
-
-def test_wal_of_the_other_architecture_is_recovered(
-    foreign_server: tuple[str, Any], site_with_postgresql_17: Site
-) -> None:
-    (address, container), site = foreign_server, site_with_postgresql_17
+def test_wal_of_the_other_architecture_is_recovered(foreign_server: tuple[str, Any], site: Site) -> None:
+    address, container = foreign_server
     site.write({"shop": "postgres"}, targets={"shop": "restored"})
     site.config.write_text(site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true"))
     (site.path / "from-0.dsn").write_text(address)

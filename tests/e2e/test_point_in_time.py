@@ -6,11 +6,9 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -33,8 +31,6 @@ from drkit.sources.postgres.wal.wal_windows import (
 )
 from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import open_vaults
-from drkit_lab import packages
-from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.site import finish
 from tests.support.waiting import until
@@ -364,17 +360,6 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
 
 
-@pytest.fixture
-def postgresql_17(postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if postgres.major < 17:
-        bin_dir = packages.install_postgresql(lab_directory)
-        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
-    programs._find_installed.cache_clear()
-    yield
-    programs._find_installed.cache_clear()
-
-
-@pytest.mark.usefixtures("postgresql_17")
 def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
     shop.configure("summarize_wal", "on")

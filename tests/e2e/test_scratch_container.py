@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 # These run in a private mount namespace, so other processes still see the programs.
 _HIDE_SCRIPTS = {
-    "server programs": "for program in /usr/lib/postgresql/*/bin/initdb; do mount --bind /dev/null $program; done",
-    "all programs": "mount -t tmpfs none /usr/lib/postgresql",
+    "server programs": "mount --bind /dev/null $directory/initdb",
+    "all programs": "mount -t tmpfs none $directory",
 }
 
 
@@ -34,7 +34,10 @@ def _hide(site: Site, programs: str, extra_script: str = "") -> None:
     """Hide PostgreSQL's programs from the site's subsequent commands."""
     if os.geteuid() != 0 or not Path("/usr/lib/postgresql").is_dir():
         pytest.skip("hiding this machine's PostgreSQL needs root, and Debian's directories")
-    site.wrapper = ("unshare", "--mount", "sh", "-ec", f'{_HIDE_SCRIPTS[programs]}{extra_script}; exec "$@"', "sh")
+
+    directories = f"/usr/lib/postgresql/*/bin {site.postgres.bin_dir}"
+    script = f"for directory in {directories}; do {_HIDE_SCRIPTS[programs]}; done"
+    site.wrapper = ("unshare", "--mount", "sh", "-ec", f'{script}{extra_script}; exec "$@"', "sh")
 
 
 @pytest.fixture

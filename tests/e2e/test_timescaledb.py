@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,16 +49,15 @@ def image(docker_engine: DockerClient) -> str:
 
 
 @pytest.fixture
-def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Put the clients of PostgreSQL 17 on the path, and no server, so that a container verifies the backup."""
     (directory := tmp_path / "bin").mkdir()
     for program in ("pg_dump", "pg_dumpall", "pg_restore", "psql"):
         (directory / program).symlink_to(install_postgresql() / program)
-    monkeypatch.setenv("PATH", str(directory), prepend=":")
+    others = [part for part in os.get_exec_path() if not Path(part, "initdb").exists()]
+    monkeypatch.setenv("PATH", os.pathsep.join([str(directory), *others]))
     monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
-    programs._find_installed.cache_clear()
-    yield directory
-    programs._find_installed.cache_clear()
+    return directory
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import start_server
 from tests.support.site import Site
 
@@ -133,7 +134,7 @@ def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
 @pytest.mark.hours
 def test_database_with_pg_cron_is_restored_as_the_hint_says(tmp_path: Path, lab_directory: Path) -> None:
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": "shop"}
-    with start_server(lab_directory, None, **settings) as server:
+    with start_server(lab_directory, versions.DEFAULT, **settings) as server:
         site = Site(tmp_path, server.postgres, forked=True)
         query(site, "create database shop", "postgres")
         query(site, "create extension pg_cron; select cron.schedule('0 0 1 1 *', 'vacuum')")

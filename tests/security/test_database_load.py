@@ -15,6 +15,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres.load.load_dump import DumpLoad
 from drkit.sources.postgres.load.load_role import LoadRole
 from drkit.sources.postgres.load.pg_restore import StoredDump
+from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
 
 pytestmark = pytest.mark.slow
@@ -107,7 +108,7 @@ def source(lab_directory: Path) -> Iterator[CaseServer]:
 
 @pytest.fixture(scope="module")
 def armed_server(lab_directory: Path) -> Iterator[CaseServer]:
-    with start_server(lab_directory, None, **{"trap.armed": "on"}) as server:
+    with start_server(lab_directory, versions.DEFAULT, **{"trap.armed": "on"}) as server:
         yield server
 
 
@@ -258,7 +259,7 @@ def test_server_that_admits_no_new_role_is_loaded_with_a_warning(
     rules = lab_directory / "only-superuser.conf"
     rules.write_text("host all postgres all scram-sha-256\nlocal all postgres scram-sha-256\n")
     rules.chmod(0o644)
-    with start_server(lab_directory, None, **{"trap.armed": "on", "hba_file": str(rules)}) as target:
+    with start_server(lab_directory, versions.DEFAULT, **{"trap.armed": "on", "hba_file": str(rules)}) as target:
         result = back_up(source.access(), tmp_path).restore(target.access(route))
         assert_reported(result.warnings, ["ran with a superuser's privileges"])
         assert _privileges_of_traps(target) == {"t"}

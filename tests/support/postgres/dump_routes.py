@@ -21,11 +21,11 @@ from drkit.sources.postgres.restore import load_and_verify, restore_roles, targe
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
-from drkit_lab import postgres as lab_postgres
 from drkit_lab.postgres import LabPostgres
 from tests.e2e.test_pod_restore import FixedDestination, SilentTask
 from tests.support.builders import source
 from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres import versions
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.verify_source import ContentReport, verify_source
 
@@ -116,11 +116,11 @@ def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list
 
 
 @contextmanager
-def start_server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
+def start_server(parent: Path, major: int = versions.DEFAULT, **settings: str) -> Iterator[CaseServer]:
     """Run a server that has the role ``shop``."""
     directory = Path(tempfile.mkdtemp(dir=parent))
     directory.chmod(0o755)
-    with lab_postgres.server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+    with versions.run_server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
         case_server = CaseServer(postgres, directory)
         case_server.sql("create role shop login password 'shop-password'", "postgres")
         yield case_server

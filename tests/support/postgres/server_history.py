@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -40,7 +40,7 @@ from drkit.sources.postgres.wal.wal_streams import configured_streams
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points import signing
 from drkit.vault.site import Site
-from drkit_lab.postgres import newest_major
+from tests.support.postgres import versions
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 
@@ -62,7 +62,7 @@ class ServerHistory:
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.data, self.env = directory, directory, process.clean_environment()
-        self.bin_dir = cast("Path", programs.find_server_bin_dir(newest_major()))
+        self.bin_dir = versions.bin_dir()
         self.vaults = {name: MemoryVault(name) for name in ("databases", "wal")}
         self.archiver: WalArchiver | None = None
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
@@ -149,7 +149,7 @@ class ServerHistory:
             return cursor.fetchall()[0][0] if cursor.description else None
 
     def create(self, database: str) -> None:
-        strategy = "strategy file_copy" if newest_major() >= 15 else ""  # the default writes 4 MB of WAL
+        strategy = "strategy file_copy"  # the default writes 4 MB of WAL
         self.sql(f"create database {database} {strategy}", database="postgres")
         self.sql("create table items (id int)", database=database)
 

@@ -82,10 +82,11 @@ def test_postgresql_is_installed_once_and_under_a_lock(tmp_path: Path, monkeypat
     def download(_name: str, _specs: list[str], _scratch: Path, prefix: Path) -> None:
         downloads.append(prefix)
         with pytest.raises(PreflightFailed, match="still being downloaded"):
-            packages.install_postgresql(tmp_path)
+            packages.install_postgresql()
 
     downloads: list[Path] = []
+    monkeypatch.setattr(packages, "_SYSTEM_CACHE", tmp_path)
     monkeypatch.setattr(packages, "_download_conda", download)
     monkeypatch.setattr(packages, "_DOWNLOAD_SECONDS", 0.0)
     for _ in range(2):
-        assert [packages.install_postgresql(tmp_path).parent] == downloads
+        assert [packages.install_postgresql().parent] == downloads

@@ -85,7 +85,6 @@ def installed_server_versions(extra: Iterable[Path] = ()) -> list[int]:
     )
 
 
-@functools.cache
 def _find_installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int, str]]:
     """Return the preferred path of ``program`` for each installed major version."""
     candidates = [directory / program for directory in extra]
@@ -101,6 +100,7 @@ def _find_installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int
     return sorted(by_version.items())
 
 
+@functools.cache
 def _installed_version(path: Path) -> int | None:
     directory = re.fullmatch(r"/usr/lib/postgresql/(\d+)/bin/[^/]+", str(path))
     if directory:  # Debian's path contains the version, which saves 0.1 s
