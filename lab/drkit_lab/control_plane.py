@@ -116,7 +116,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         PreflightFailed: the programs cannot be downloaded.
         DrkitError: a component did not start.
     """
-    programs = {**packages.ensure_kubernetes(), "etcd": packages.ensure_etcd()}
+    programs = {**packages.ensure_kubernetes(), **packages.ensure_etcd()}
     directory.chmod(0o700)
     (directory / "programs").mkdir()
     for name, program in programs.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -98,22 +99,25 @@ def _cache_for_servers() -> Path:
     return _SYSTEM_CACHE
 
 
-def ensure_etcd() -> Path:
-    """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
+def ensure_etcd() -> dict[str, Path]:
+    """Return etcd and its tools by name: Debian's, or on other distributions those that are on PATH.
 
     Raises:
         PreflightFailed: etcd is not installed and cannot be downloaded.
     """
     if debian_mirror() is not None:
-        return _download_once(f"etcd-{ETCD_VERSION}", ["etcd"], _download_etcd)["etcd"]
-    installed = shutil.which("etcd")
-    if installed is None:
+        return _download_once(f"etcd-{ETCD_VERSION}", ETCD_PROGRAMS, _download_etcd)
+
+    installed = {name: Path(path) for name in ETCD_PROGRAMS if (path := shutil.which(name))}
+    if "etcd" not in installed:
         raise PreflightFailed(
             "etcd not found, and apt has no Debian mirror to download it from", "install etcd 3.5 or newer on PATH"
         )
-    return Path(installed)
+
+    return installed
 
 
+@functools.cache
 def debian_mirror() -> str | None:
     """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
     argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
@@ -176,7 +180,8 @@ def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path
 
 
 def _download_etcd(scratch: Path) -> Path:
-    _unpack_debian([f"etcd-server={ETCD_VERSION}-*"], DEBIAN_SUITE, scratch, scratch / "root")
+    packages = [f"etcd-{part}={ETCD_VERSION}-*" for part in ("server", "client")]
+    _unpack_debian(packages, DEBIAN_SUITE, scratch, scratch / "root")
     return scratch / "root/usr/bin"
 
 

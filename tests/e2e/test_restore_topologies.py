@@ -1,4 +1,4 @@
-"""Full cluster restores with different datastores, providers and numbers of servers."""
+"""Full cluster restores with different datastores, providers and networks."""
 
 from __future__ import annotations
 
@@ -42,23 +42,6 @@ def connect_restored(cluster: SmallCluster, name: str) -> RestoredCluster:
     address, hosts = node_address(cluster, name), cluster.site.path / "believed_hosts"
     hosts.write_text(f"{address} {running_lab.wait_for_ssh(find_container(cluster, name), address)}\n")
     return RestoredCluster(cluster, address, str(hosts))
-
-
-def test_three_etcd_servers_are_restored_in_both_modes(
-    lab_user: LabUser, docker_engine: DockerClient, site: Site
-) -> None:
-    with small_cluster(lab_user, docker_engine, site, "--servers", "3", "--agents", "0") as cluster:
-        cluster.configure({"provider": "ssh"})
-        cluster.populate()
-        cluster.backup()
-        cluster.destroy_nodes()
-        names = ("spare-1", "spare-2", "spare-3")
-        for mode in ("etcd", "manifests"):
-            with on_spares(cluster, names) as restored:
-                cluster.restore("--mode", mode)
-                restored.assert_healthy(set(names))
-                roles = [node["metadata"]["labels"] for node in restored.items("nodes")]
-                assert all("node-role.kubernetes.io/etcd" in labels for labels in roles)
 
 
 def test_sqlite_cluster_is_restored_with_the_lab_provider(

@@ -1,0 +1,171 @@
+"""Whole rebuilds that need no running pod, on hollow servers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from tests.support.hollow.node_agent import STARTED_PODS, STORAGE
+from tests.support.hollow.servers import HollowNetwork, HollowServer, hollow_network
+from tests.support.http_sink import sink
+from tests.support.site import PASSPHRASE, Site
+
+pytestmark = pytest.mark.slow
+
+FIRST_SERVER = {"cluster-init": True, "token": "a-token-for-tests"}
+SHOP = """
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: key, namespace: shop}
+stringData: {word: open}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, namespace: shop}
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 1Gi}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: shop}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      containers:
+        - {name: web, image: "nginx:1", volumeMounts: [{name: data, mountPath: /data}]}
+      volumes:
+        - {name: data, persistentVolumeClaim: {claimName: data}}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web, namespace: shop}
+spec:
+  rules: [{host: shop.example.org}]
+"""
+AWAIT_SHOP = "k3s kubectl rollout status --namespace=shop --timeout=180s deployment/web"
+ORDERS = "grüß Gott\n"
+
+
+def test_single_server_gets_to_safe_and_comes_back_on_its_spare(owner: Site, network: HollowNetwork) -> None:
+    old = network.boot("old")
+    spare = network.boot("spare")
+    old.start_k3s(FIRST_SERVER)
+    deploy_shop(owner, [old])
+
+    with sink() as inbox:
+        owner.environment["NOTIFY_URL"] = f"json://{inbox.address}/message"
+        owner.environment["PING_URL"] = f"http://{inbox.address}/ping"
+        owner.run(
+            *("init", "--no-input", "--kubeconfig=kubeconfig", "--external-schedule"),
+            *(f"--vault={owner.vault}", "--offsite", f"--spare={spare.address}", "--dns-command=true"),
+        )
+        for file in owner.path.glob(".config/drkit/*.escrow*"):
+            file.unlink()
+        assert "k3s: SAFE" in owner.run("status").out
+
+        old.lose()
+        restore(owner)
+
+    assert_shop_is_back([spare])
+
+
+@pytest.mark.hours
+def test_three_etcd_servers_are_restored_in_both_modes(owner: Site, network: HollowNetwork) -> None:
+    old = [network.boot(f"old-{number}") for number in range(3)]
+    first, *others = old
+    first.start_k3s(FIRST_SERVER)
+    for server in others:
+        server.start_k3s({"server": f"https://{first.address}:6443", "token": FIRST_SERVER["token"]})
+        first.run(f"k3s kubectl wait --for=create --timeout=120s node/{server.name}")
+    deploy_shop(owner, old)
+
+    configure(owner, spares=[])
+    owner.run("backup")
+    lose(old)
+
+    for mode in ("etcd", "manifests"):
+        spares = [network.boot(f"{mode}-{number}") for number in range(3)]
+        configure(owner, spares)
+        restore(owner, "--no-adopt", f"--mode={mode}")
+
+        assert_shop_is_back(spares)
+        members = spares[0].objects("nodes --selector=node-role.kubernetes.io/etcd")
+        assert set(members) == {server.name for server in spares}
+        lose(spares)
+
+
+def deploy_shop(owner: Site, servers: list[HollowServer]) -> None:
+    first = servers[0]
+    (owner.path / "kubeconfig").write_text(first.kubeconfig())
+
+    first.run("k3s kubectl apply --filename=-", SHOP)
+    first.run(AWAIT_SHOP)
+    server_of_shop(servers).run(f"cd {STORAGE}/*_shop_data; cat >orders", ORDERS)
+
+
+def server_of_shop(servers: list[HollowServer]) -> HollowServer:
+    (pod,) = servers[0].objects("pods --namespace=shop --selector=app=web").values()
+    (address,) = servers[0].objects("nodes")[pod["spec"]["nodeName"]]["status"]["addresses"]
+
+    return next(server for server in servers if server.address == address["address"])
+
+
+def configure(owner: Site, spares: list[HollowServer]) -> None:
+    ssh = {"user": "root", "key": ".ssh/id_ed25519", "known_hosts": ".ssh/known_hosts"}
+    servers = [{"name": server.name, "address": server.address} for server in spares]
+    config = {
+        "cluster": {"name": "k3s", "kubeconfig": "kubeconfig", "ssh": ssh},
+        "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}}},
+        "volumes": [{"claim": "shop/data"}],
+        "targets": {"new-cluster": {"provider": "ssh", "ssh": ssh, "servers": servers}},
+    }
+
+    owner.config.write_text(json.dumps(config))
+    owner.environment["PASSPHRASE"] = PASSPHRASE
+
+
+def lose(servers: list[HollowServer]) -> None:
+    for server in servers:
+        server.lose()
+
+
+def restore(owner: Site, *options: str) -> None:
+    report = owner.run("restore", "--to=new-cluster", "--json", *options).json()
+
+    assert report["verified"] is True
+    assert {step["status"] for step in report["steps"]} == {"done"}
+
+
+def assert_shop_is_back(servers: list[HollowServer]) -> None:
+    first = servers[0]
+    first.run(AWAIT_SHOP)
+    assert len(first.objects("nodes")) == len(servers)
+    assert first.objects("secrets --namespace=shop")["key"]["data"] == {"word": "b3Blbg=="}
+
+    server = server_of_shop(servers)
+    assert server.run(f"cat {STORAGE}/*_shop_data/orders") == ORDERS
+
+    started_without_data = server.run(f"grep --files-without-match orders {STARTED_PODS}/shop_web-* 2>&1 || true")
+    assert started_without_data == ""
+
+
+@pytest.fixture
+def owner(site: Site) -> Site:
+    """Return a site whose commands are children of this thread, so that they are on its network."""
+    return replace(site, forked=False)
+
+
+@pytest.fixture
+def network(owner: Site) -> Iterator[HollowNetwork]:
+    with hollow_network(owner.path) as opened:
+        yield opened

@@ -1,0 +1,162 @@
+"""The ``k3s`` command of a hollow server: the lab's stand-in, with stand-ins for the kubelet and local-path.
+
+The kubelet uses the node's own certificate, so the API server restricts it as it does a real one. It reports a pod as
+running, but starts nothing. A pod that should run to completion fails, because its work has not been done.
+"""
+
+from __future__ import annotations
+
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from drkit_lab.k3s.standin import VERSION, agent, k3s_command, kubectl, paths
+from drkit_lab.k3s.standin.api_clients import NodeApiClient
+from drkit_lab.k3s.standin.settings import StandInSettings
+
+STORAGE = paths.DATA / "storage"
+STARTED_PODS = Path("/var/log/started-pods")
+"""Has a file ``NAMESPACE_POD`` for each pod, which lists the files that its volumes had when it started."""
+
+_HOSTNAME_LABEL = "kubernetes.io/hostname"
+_PROVISIONER = "rancher.io/local-path"
+
+Object = dict[str, Any]
+
+
+class HollowKubelet:
+    def __init__(self, settings: StandInSettings, node: agent.AgentNode, api: str, _children: object) -> None:
+        """Take the arguments of ``agent.start_agent``, which this class replaces."""
+        authority = paths.AGENT / "server-ca.crt"
+        self._settings = settings
+        self._node = node
+        self._kube = NodeApiClient(api, authority, paths.AGENT / "client-kubelet")
+        self._is_registered = False
+
+        is_server = paths.TLS.exists()
+        self._admin = NodeApiClient(api, authority, paths.TLS / "client-admin") if is_server else None
+
+    def refresh(self) -> None:
+        # As with a real kubelet, a Node that is deleted later does not come back.
+        if not self._is_registered:
+            self._register()
+            self._is_registered = True
+
+        self._report_node_status()
+
+        if self._admin is not None:
+            _provision_volumes(self._admin, self._node.name)
+
+        for pod in self._get(f"/api/v1/pods?fieldSelector=spec.nodeName={self._node.name}")["items"]:
+            self._sync_pod(pod)
+
+    def _register(self) -> None:
+        labels = {_HOSTNAME_LABEL: self._node.name, "kubernetes.io/os": "linux"}
+        labels |= dict(label.split("=", 1) for label in self._settings.node_label)
+        taints = [_parse_taint(taint) for taint in self._settings.node_taint]
+
+        node = {"metadata": {"name": self._node.name, "labels": labels}, "spec": {"taints": taints}}
+        self._kube.create("/api/v1/nodes", node)
+
+    def _report_node_status(self) -> None:
+        status = {
+            "addresses": [{"type": "InternalIP", "address": self._node.address}],
+            "capacity": {"pods": "110", "cpu": "2", "memory": "4Gi"},
+            "conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": _now()}],
+            "nodeInfo": {"kubeletVersion": VERSION},
+        }
+        self._kube.patch(f"/api/v1/nodes/{self._node.name}/status", {"status": status})
+
+    def _sync_pod(self, pod: Object) -> None:
+        metadata = pod["metadata"]
+        path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
+
+        if "deletionTimestamp" in metadata:
+            self._kube.delete(f"{path}?gracePeriodSeconds=0")
+        elif pod["status"]["phase"] == "Pending":
+            self._mount_volumes(pod)
+            self._kube.patch(f"{path}/status", {"status": _status_after_start(pod)})
+
+    def _mount_volumes(self, pod: Object) -> None:
+        namespace = pod["metadata"]["namespace"]
+        files: list[Path] = []
+
+        for volume in pod["spec"].get("volumes", ()):
+            if source := volume.get("persistentVolumeClaim"):
+                claim = self._get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{source['claimName']}")
+                bound = self._get(f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}")
+                directory = Path(bound["spec"]["local"]["path"])
+                files += [file.relative_to(directory) for file in directory.iterdir()]
+
+        STARTED_PODS.mkdir(exist_ok=True)
+        (STARTED_PODS / f"{namespace}_{pod['metadata']['name']}").write_text("".join(f"{file}\n" for file in files))
+
+    def _get(self, path: str) -> Object:
+        found = self._kube.get(path)
+        if found is None:
+            raise FileNotFoundError(path)
+
+        return found
+
+
+def _provision_volumes(admin: NodeApiClient, node: str) -> None:
+    """Create a directory and a volume for each claim that was scheduled to this node. Only a server can do that."""
+    for claim in admin.list("/api/v1/persistentvolumeclaims"):
+        metadata = claim["metadata"]
+        selected_node = metadata.get("annotations", {}).get("volume.kubernetes.io/selected-node")
+        if selected_node != node or claim["spec"].get("volumeName"):
+            continue
+
+        name = f"pvc-{metadata['uid']}"
+        directory = STORAGE / f"{name}_{metadata['namespace']}_{metadata['name']}"
+        directory.mkdir(parents=True, exist_ok=True)
+
+        on_this_node = {"matchExpressions": [{"key": _HOSTNAME_LABEL, "operator": "In", "values": [node]}]}
+        volume = {
+            "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": _PROVISIONER}},
+            "spec": {
+                "accessModes": claim["spec"]["accessModes"],
+                "capacity": claim["spec"]["resources"]["requests"],
+                "claimRef": {key: metadata[key] for key in ("namespace", "name", "uid")},
+                "local": {"path": str(directory)},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [on_this_node]}},
+                "storageClassName": claim["spec"]["storageClassName"],
+            },
+        }
+        admin.create("/api/v1/persistentvolumes", volume)
+
+
+def _status_after_start(pod: Object) -> Object:
+    if pod["spec"]["restartPolicy"] != "Always":
+        return {"phase": "Failed", "message": "a hollow node runs no containers"}
+
+    running = {"imageID": "", "ready": True, "restartCount": 0, "state": {"running": {"startedAt": _now()}}}
+    return {
+        "phase": "Running",
+        "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": _now()}],
+        "containerStatuses": [
+            {"name": container["name"], "image": container["image"], **running}
+            for container in pod["spec"]["containers"]
+        ],
+    }
+
+
+def _parse_taint(text: str) -> Object:
+    """Parse ``KEY[=VALUE]:EFFECT``."""
+    pair, _, effect = text.rpartition(":")
+    key, _, value = pair.partition("=")
+
+    return {"key": key, "value": value, "effect": effect}
+
+
+def _now() -> str:
+    return f"{datetime.now(UTC):%FT%TZ}"
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "kubectl":
+        kubectl.exec_kubectl(sys.argv[2:])
+
+    agent.start_agent = HollowKubelet  # type: ignore[assignment]  # its caller uses only refresh()
+    sys.exit(k3s_command.main())
