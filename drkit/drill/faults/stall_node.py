@@ -11,13 +11,15 @@ from drkit.drill.faults.fault import NodeFault
 
 _CGROUPS = r"kubepods|/k3s(-agent)?\.service"
 _LIST_SCRIPT = 'grep -lsE "$2" /proc/[0-9]*/cgroup | cut -d/ -f3 >processes\n'
-_RESUME_SCRIPT = "[ ! -s processes ] || kill -s CONT $(cat processes) 2>/dev/null || true"
+_RESUME_SCRIPT = "[ ! -s processes ] || { pids=$(cat processes); kill -s CONT $pids; } 2>/dev/null || true"
 STALL_SCRIPT = f"""
 trap '{_RESUME_SCRIPT}' EXIT
 trap 'exit 1' HUP INT TERM
-kill -s STOP $(cat processes) 2>/dev/null
+pids=$(cat processes)
+kill -s STOP $pids 2>/dev/null
 sleep "$1" &
-grep -ls '^State:.T' $(sed 's:.*:/proc/&/status:' processes) | wc -l
+statuses=$(sed 's:.*:/proc/&/status:' processes)
+grep -ls '^State:.T' $statuses | wc -l
 wait
 """
 """Stops the processes in the file ``processes`` for ``$1`` seconds, and prints how many stood still."""

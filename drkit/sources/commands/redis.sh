@@ -130,7 +130,7 @@ start_source() {
 }
 
 ask_source() (
-    cd "$work"
+    cd "$work" || exit
     REDISCLI_AUTH=$(cli config get masterauth | sed -n 2p) "$client" -s source.sock "$@" </dev/null 2>/dev/null
 )
 
@@ -203,6 +203,7 @@ undo() {
     # The shell may have reaped the server, and its id may be in use again.
     if grep -q "^PPid:.$shell\$" "/proc/$source/status"; then
         # Its child, which sends the snapshot, must not be left to PID 1.
+        # shellcheck disable=SC2046 # one argument for each process
         while grep -qs "^PPid:.$source\$" $(set +f; printf '%s\n' /proc/[0-9]*/status); do sleep 1; done
         kill -9 "$source"
     fi

@@ -37,7 +37,13 @@ from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.wal.replication import WalPrimary
 from drkit.vault.points import archive_names
 
-_RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"
+_RELAY_SCRIPT = """#!/bin/bash
+exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit
+cat <&4 >&3 &
+cat <&3
+kill %1
+wait
+"""
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
 _BLOCK = 256 * 1024
 _WATCH_SECONDS = 10.0
