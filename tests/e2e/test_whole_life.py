@@ -16,7 +16,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
 from tests.support.runbooks import document
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 CONFIRM = ("the cluster's name", "k3s")
 
