@@ -6,6 +6,7 @@ PYTEST_ARGS ?=
 # Without cached bytecode, each pytest process would compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
+MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-database drill console test test-slow test-hours test-all test-real lint format bench lock clean chart push-image
 
@@ -52,11 +53,27 @@ IN_PARALLEL = tools/tmp-in-memory $(PYTEST) -m 'not (docker or alone)' --junit-x
 # A second lab would starve the first.
 ONE_AT_A_TIME = $(PYTEST) -m 'docker or alone' --junit-xml=build/$@-serial.xml
 
-test: lint docs ## lint, run the quick tests, and lose and restore a cluster
+test: setup ## lint, run the quick tests, and lose and restore a cluster if Docker can run
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
+	@if tools/engine; then \
+		$(MAKE) test-quick; \
+	else \
+		echo 'NOT TESTED, because Docker cannot run here:' >&2; \
+		$(PYTHON_ENV)/python -m pytest --collect-only --quiet --stage=quick -m docker | grep :: >&2; \
+		$(MAKE) test-quick DOCKER_OPTION=--no-docker; \
+	fi
+
+# The cluster spends much of its time waiting, so the checks that have no deadline run beside it.
+.PHONY: test-quick test-cluster test-static
+test-quick:
+	@$(MAKE) --jobs=2 test-cluster test-static
 	@$(IN_PARALLEL) --stage=quick
-	@tools/engine
-	@$(ONE_AT_A_TIME) --stage=quick
+
+test-cluster:
+	@$(ONE_AT_A_TIME) --stage=quick $(DOCKER_OPTION)
+
+test-static:
+	@nice $(MAKE) lint docs
 
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
@@ -65,8 +82,9 @@ test-slow: setup ## run what CI runs after `make test`
 	@$(ONE_AT_A_TIME) --stage=slow
 
 test-hours: setup ## run what CI does not run
+	@$(IN_PARALLEL) --stage=hours
 	@tools/engine
-	@$(PYTEST) --junit-xml=build/$@.xml --stage=hours
+	@$(ONE_AT_A_TIME) --stage=hours
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
@@ -76,16 +94,23 @@ test-all: ## run every test; continues after an interruption, and with RUN=NAME 
 	@$(MAKE) --keep-going test test-slow test-hours PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
 	@rm build/passed/$(RUN)
 
+.PHONY: coverage
+STAGES ?= test test-slow
+
+coverage: setup ## measure the branch coverage of CI's tests (STAGES=test for fewer); the report is in build/coverage
+	@$(PYTHON_ENV)/python -m tools.branch_coverage $(MAKE) --keep-going $(STAGES)
+
 DRKIT_LAB_REAL ?= 1
 
 test-real: setup ## restore and drill on the released k3s, CloudNativePG and Traefik; needs a container registry
 	@tools/engine
 	@DRKIT_LAB_REAL=$(DRKIT_LAB_REAL) $(PYTEST) -m real --no-skips --junit-xml=build/$@.xml
 
-lint: setup ## check style, formatting, layers and types
+lint: setup ## check style, formatting, layers, shell scripts and types
 	@$(PYTHON_ENV)/ruff check .
 	@$(PYTHON_ENV)/ruff format --check .
 	@$(PYTHON_ENV)/lint-imports --no-cache --no-logo
+	@$(PYTHON_ENV)/python -m tools.shell_scripts
 	@$(PYTHON_ENV)/mypy
 
 .PHONY: docs

@@ -28,6 +28,7 @@ def not_applicable(reason: str) -> NoReturn:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stage", choices=STAGES, help="run only the tests of this stage")
+    parser.addoption("--no-docker", action="store_true", help="skip the tests that need a Docker engine")
     parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
     parser.addoption("--passed", type=Path, metavar="FILE", help="record passed tests, and omit those already recorded")
 
@@ -42,6 +43,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.stage:
         _select(config, items, [item for item in items if stage_of(item) == config.option.stage])
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.config.option.no_docker and item.get_closest_marker("docker"):
+        pytest.skip("Docker cannot run on this machine")
 
 
 def _select(config: pytest.Config, items: list[pytest.Item], selected: list[pytest.Item]) -> None:

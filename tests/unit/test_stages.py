@@ -48,6 +48,18 @@ def test_skips_fail(tmp_path: Path, source: str, status: int) -> None:
     assert run_pytest(tmp_path, source, "--no-skips") == (status, [])
 
 
+@pytest.mark.parametrize(("options", "status"), [((), 0), (("--no-skips",), 1)])
+def test_missing_docker_fails_only_where_skips_do(tmp_path: Path, options: tuple[str, ...], status: int) -> None:
+    source = """
+@pytest.fixture
+def engine(): raise ConnectionError
+@pytest.mark.docker
+def test_lab(engine): ...
+def test_plain(): ...
+"""
+    assert run_pytest(tmp_path, source, "--no-docker", *options) == (status, ["plain"])
+
+
 @pytest.mark.parametrize("workers", ["-n0", "-n1"])
 def test_killed_run_continues_with_what_has_not_passed(tmp_path: Path, workers: str) -> None:
     source = """

@@ -1,0 +1,19 @@
+name: Tests that CI leaves out
+on:
+  schedule:
+    - cron: "43 0 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  test-hours:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: sudo modprobe --all vxlan wireguard # for test_pod_networks.py
+      - uses: ./.github/actions/in-debian
+        with:
+          command: make test-hours PYTEST_ARGS=--no-skips
