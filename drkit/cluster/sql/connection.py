@@ -6,11 +6,13 @@ import base64
 import hashlib
 import hmac
 import os
+import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
@@ -43,11 +45,24 @@ UNDO_DATABASE_ROLE = """
 select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
  where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
    and (select rolsuper from pg_roles where rolname = session_user)"""
+_READ_COMMITTED = "set transaction isolation level read committed;"
+"""With a stored default of SERIALIZABLE, a query can wait for other sessions, and fails on a standby."""
 _APPLY_SAFE_SETTINGS = (
-    "set local statement_timeout = 0;"
+    f"{_READ_COMMITTED} set local statement_timeout = 0;"
     + "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items())
+    + f"{OVERRIDE_STORED_SETTINGS};"
     + UNDO_DATABASE_ROLE
 )
+_ENDED_BY_SETTING = re.compile(r"FATAL: .*(library|could not access file|due to .* timeout)")
+
+
+@dataclass(kw_only=True)
+class _KnownServer:
+    """What the last connection has shown about the server behind a connection string."""
+
+    major: int = UNKNOWN_MAJOR
+    is_direct: bool = False
+    """No pooler is in between, so start-up options are accepted."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +83,7 @@ class Dsn:
     """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
     """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
+    _server: _KnownServer = field(default_factory=_KnownServer, kw_only=True, compare=False)
 
     def __repr__(self) -> str:
         return f"Dsn({self.display_name})"
@@ -102,7 +118,39 @@ class Dsn:
         Raises:
             psycopg.OperationalError: the connection failed, or leads to a pooler in transaction mode.
         """
-        connection = self._connect()
+        import psycopg  # noqa: PLC0415 - slow import
+
+        connection = None
+        try:
+            connection = self._connect()
+            return self._prepare(connection)
+        except psycopg.Error as error:
+            # A wrong password or an unreachable host is not tried again.
+            may_come_from_setting = connection is not None or _ENDED_BY_SETTING.search(str(error))
+            if self.trust_settings or not may_come_from_setting:
+                raise
+            first_error = error
+
+        # The options depend on the version, which only a successful login reveals.
+        attempts = 2 if self._server.major == UNKNOWN_MAJOR else 1
+        for _ in range(attempts):
+            with suppress(psycopg.Error):
+                return self._prepare(self._with_startup_options()._connect())  # noqa: SLF001 - a copy of this object
+
+        raise first_error
+
+    def for_programs(self) -> Dsn:
+        """Return the parameters for a client program. They override stored settings if ``connect`` saw no pooler."""
+        if self._server.is_direct and not self.trust_settings:
+            return self._with_startup_options()
+        return self
+
+    def _with_startup_options(self) -> Dsn:
+        options = f"{startup_options(self._server.major)} {self.parameters.get('options', '')}"
+        return replace(self, parameters={**self.parameters, "options": options.strip()})
+
+    def _prepare(self, connection: psycopg.Connection[tuple[Any, ...]]) -> psycopg.Connection[tuple[Any, ...]]:
+        self._server.major = connection.info.server_version // 10000
         try:
             self._require_dedicated_backend(connection)
             # Poolers refuse start-up options, and in transaction mode they would hand these settings to applications.
@@ -117,7 +165,8 @@ class Dsn:
         import psycopg  # noqa: PLC0415 - slow import
 
         # A pooler reports a fake backend PID, so a match means a direct connection.
-        if _backend_pid(connection) == connection.info.backend_pid:
+        self._server.is_direct = _backend_pid(connection) == connection.info.backend_pid
+        if self._server.is_direct:
             return
         with self._connect() as other:
             if _is_transaction_pooled(connection, other):
@@ -162,7 +211,9 @@ def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.C
 
 
 def _backend_pid(connection: psycopg.Connection[Any]) -> int:
-    ((pid,),) = connection.execute("select pg_catalog.pg_backend_pid()")
+    results = connection.execute(f"{_READ_COMMITTED} select pg_catalog.pg_backend_pid()")
+    results.nextset()
+    ((pid,),) = results
     return int(pid)
 
 
@@ -200,7 +251,7 @@ def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...
     The password is passed in an in-memory file (libpq, "The Password File").
     """
     env = process.clean_environment()
-    env.update(_libpq_variables(dsn))
+    env.update(_libpq_variables(dsn.for_programs()))
     env["PGAPPNAME"] = dsn.application
     env.setdefault("PGCONNECT_TIMEOUT", str(_CONNECT_SECONDS))
     # Timestamps are dumped in the session's time zone. A fixed zone makes dumps reproducible.

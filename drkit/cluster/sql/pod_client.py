@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import dataclass, field, replace
 
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.api import PodExecutor, PodProcess
@@ -12,15 +13,16 @@ from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.sql import sql_session
 from drkit.cluster.sql.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
 from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common.errors import SourceFailed
 
 _READ_PASSWORD_SCRIPT = 'read -r PGPASSWORD && export PGPASSWORD && exec "$@"'  # noqa: S105 - not a password
 
 SOCKET_DIRECTORY = "/controller/run"
 _USER = "postgres"
-_SAFE_OPTIONS = " ".join(
-    f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none", "statement_timeout": "0"}.items()
-)
+_MAINTENANCE_DATABASE = "postgres"
+_SAFE_OPTIONS = " ".join(f"-c {name}={value}" for name, value in {**SAFE_SETTINGS, "role": "none"}.items())
+_STORED_TIMEOUT = re.compile(r"terminating connection due to (idle-session|transaction) timeout")
 
 # Makes the server notice a disconnected client during a long statement (since PostgreSQL 14).
 _ENABLE_CONNECTION_CHECK = """select pg_catalog.set_config(name, '2s', false) from pg_catalog.pg_settings
@@ -48,8 +50,23 @@ class PodClient:
         return f"{self.namespace}/{self.pod}"
 
     def connect(self) -> sql_session.PsqlSession:
+        """Open a session. Raises ``SourceFailed``."""
+        try:
+            return self._open_session(UNKNOWN_MAJOR)
+        except SourceFailed as error:
+            if self.database == _MAINTENANCE_DATABASE or not _STORED_TIMEOUT.search(error.message):
+                raise
+
+        return self._open_session(self._read_major())
+
+    def _read_major(self) -> int:
+        with closing(replace(self, database=_MAINTENANCE_DATABASE, login=None).connect()) as session:
+            ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
+        return int(major)
+
+    def _open_session(self, major: int) -> sql_session.PsqlSession:
         # Use UTF-8 regardless of the database's encoding.
-        argv = self._client_command("psql", *sql_session.PSQL_ARGUMENTS, PGCLIENTENCODING="UTF8")
+        argv = self._client_command("psql", *sql_session.PSQL_ARGUMENTS, major=major, PGCLIENTENCODING="UTF8")
         # As start-up options, these two would hide the database's own values, which a backup records.
         argv.remove("PGTZ=UTC")
         argv = [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
@@ -58,6 +75,7 @@ class PodClient:
             session = sql_session.PsqlSession(running, stack.pop_all().close)
         try:
             session.execute("set search_path = ''; set timezone = 'UTC'")
+            session.execute(OVERRIDE_STORED_SETTINGS)
             session.execute(_ENABLE_CONNECTION_CHECK)
         except StatementFailed as error:
             session.close()
@@ -90,8 +108,11 @@ class PodClient:
                 running.write(f"{self.login.password}\n".encode())
             yield running
 
-    def _client_command(self, program: str, *arguments: str, options: str = "", **variables: str) -> list[str]:
+    def _client_command(
+        self, program: str, *arguments: str, options: str = "", major: int = UNKNOWN_MAJOR, **variables: str
+    ) -> list[str]:
         """Return a command that connects through variables, since a name argument may be read as a DSN."""
+        options = f"{startup_options(major)} {options}"
         environment = {
             "PGHOST": SOCKET_DIRECTORY,
             "PGUSER": _USER,

@@ -13,7 +13,7 @@ scratch_user=$(printf '%s\n' "$@" | sed -n 's/^superuser=//p')
 export PGDATABASE=template1 PGAPPNAME=drkit PGCONNECT_TIMEOUT=30
 export PGOPTIONS='-c search_path=pg_catalog -c role=none -c statement_timeout=0 -c lock_timeout=0
     -c idle_in_transaction_session_timeout=0 -c default_transaction_read_only=off -c client_min_messages=error
-    -c standard_conforming_strings=on'
+    -c standard_conforming_strings=on -c local_preload_libraries= -c exit_on_error=off -c default_transaction_deferrable=off'
 unset PGSERVICE PGHOSTADDR PGCLIENTENCODING
 
 sql() { psql -XAtqw -v ON_ERROR_STOP=1 "$@"; }
@@ -67,6 +67,10 @@ log_in() {
     [ -z "$scratch_socket" ] || hosts=${scratch_socket%/*} PGPORT=5432
     export PGPORT
     find_role || login_failed "and no password"
+
+    # One owner's timeout must not end the dump of all databases. Older servers refuse these names.
+    PGOPTIONS="$PGOPTIONS $(sql -c "SELECT string_agg('-c ' || name || '=0', ' ') FROM pg_settings
+        WHERE name IN ('idle_session_timeout', 'transaction_timeout')")"
 }
 
 # While an image initializes its data directory, a temporary server runs that other pods cannot reach.

@@ -113,7 +113,9 @@ class CnpgGlobalsSource:
         instance = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
         with _classify_errors(self.kube, instance):
             dump = PodDatabase(self.kube, self.cluster.namespace, instance.pod, _MAINTENANCE_DATABASE).globals()
-        details = GlobalsDetails(passwords=dump.passwords, digest=roles.script_digest(dump.sql)).document()
+        details = GlobalsDetails(
+            passwords=dump.passwords, digest=roles.script_digest(dump.sql), warnings=dump.describe_gaps(self.name)
+        ).document()
         with MemoryStream(dump.sql, details) as stream:
             yield stream
 

@@ -21,6 +21,7 @@ from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import dump, roles, system_catalog
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.details import GlobalsDetails
+from drkit.sources.postgres.role_script import RoleDump
 from drkit.steps.source import Source, SourceStream, UnavailableSource
 
 
@@ -115,13 +116,11 @@ class GlobalsSource:
             result = self._dump()
         digest = roles.script_digest(result.sql)
         details = GlobalsDetails(passwords=result.passwords, digest=digest, databases=list(self.databases))
-        if not result.passwords:
-            warning = "only a superuser can back up the passwords of roles; set them again after a restore"
-            details = details.replace(warnings=[f"{self.name}: {warning}"])
+        details = details.replace(warnings=result.describe_gaps(self.name))
         with MemoryStream(result.sql, details.document()) as stream:
             yield stream
 
-    def _dump(self) -> roles.RoleDump:
+    def _dump(self) -> RoleDump:
         import psycopg  # noqa: PLC0415 - see Dsn.connect
 
         message = "no database of this server is configured"

@@ -33,6 +33,7 @@ from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
 from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
 from drkit.sources.postgres.client.programs import describe_outdated_dump, major_version
+from drkit.sources.postgres.database_settings import describe_unreadable_settings
 from drkit.sources.postgres.details import DumpDetails, DumpVersions, Fingerprint, SequenceState, TableFingerprint
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.dump_locks import can_lock_schemas, has_room_for_locks, list_replaced_names, lock_names
@@ -95,6 +96,9 @@ class DatabaseDump:
         self._extensions = extensions.read_extension_facts(session)
         if undumped := system_catalog.list_undumped_objects(session):
             self._warnings.append(f"pg_dump leaves out {join_truncated(undumped, 10)}; recreate them after a restore")
+        if unreadable := describe_unreadable_settings(session):
+            names = join_truncated(unreadable, 10)
+            self._warnings.append(f"these settings are too long or not valid text, and were left out: {names}")
         self._producer = self._start_pg_dump(snapshot)
         # The program's pipe is closed when it is stopped, while the thread may still be reading.
         incoming = os.dup(self._producer.fileno())

@@ -283,6 +283,11 @@ def _encode_entry(entry: TocEntry) -> bytes:
 def _find_codec(setup: Iterable[TocEntry]) -> str:
     statement = next((entry.definition for entry in setup if entry.kind == "ENCODING"), b"")
     encoding = statement.decode(errors="replace").partition("'")[2].partition("'")[0]
+    return python_codec(encoding)
+
+
+def python_codec(encoding: str) -> str:
+    """Return Python's name for one of PostgreSQL's encodings, or UTF-8 if it has none."""
     try:
         return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
     except LookupError:  # such as SQL_ASCII

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import re
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn, libpq_environment
@@ -14,6 +14,7 @@ from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
 _TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).
@@ -27,15 +28,6 @@ _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
 _PASSWORD = re.compile(r" PASSWORD +E?'(?:[^']|'')*'")
 _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
-
-
-@dataclass(frozen=True)
-class RoleDump:
-    """The SQL that creates a server's roles, and whether it includes password hashes."""
-
-    sql: bytes
-    _: KW_ONLY
-    passwords: bool
 
 
 def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> RoleDump:
@@ -56,28 +48,35 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         "--encoding=SQL_ASCII",
         f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
+    try:
+        return _run_dumpall(dsn, base, passwords=True)
+    except SourceFailed:  # only a superuser may read pg_authid, but pg_roles is public
+        return _run_dumpall(dsn, [*base, "--no-role-passwords"], passwords=False)
+
+
+def _run_dumpall(dsn: Dsn, argv: Sequence[str], *, passwords: bool) -> RoleDump:
     with libpq_environment(dsn) as (env, fds):
         env["PGDATESTYLE"] = "ISO"  # unlike pg_dump, pg_dumpall prints VALID UNTIL in the database's style
-        result = _run_dumpall(base, env, fds)
-        if result.status == 0:
-            return RoleDump(result.stdout, passwords=True)
-        # Only a superuser may read pg_authid, but pg_roles is public.
-        fallback = _run_dumpall([*base, "--no-role-passwords"], env, fds)
-    if fallback.status != 0:
-        raise SourceFailed(
-            f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n"
-            + process.tail(public_messages(fallback.stderr))
-        )
-    return RoleDump(fallback.stdout, passwords=False)
+        child = process.spawn(argv, env=env, pass_fds=fds)
 
+    assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
+    assert child.stderr is not None  # noqa: S101 - as above
+    errors = process.TailReader(child.stderr)
+    deadline = threading.Timer(_TIMEOUT_SECONDS, child.kill)
+    deadline.start()
+    try:
+        roles = read_role_script(child.stdout.fileno(), passwords=passwords)
+        status = child.wait()
+    finally:
+        deadline.cancel()
+        process.stop(child)
 
-def _run_dumpall(argv: Sequence[str], env: dict[str, str], fds: tuple[int, ...]) -> process.Completed:
-    """Override the database's timeout, which pg_dumpall keeps. Only if needed: poolers refuse start-up options."""
-    result = process.run(argv, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
-    if result.status == 0 or "timeout" not in result.stderr:
-        return result
-    options = f"{env.get('PGOPTIONS', '')} -c statement_timeout=0 -c lock_timeout=0"
-    return process.run(argv, deadline=_TIMEOUT_SECONDS, env={**env, "PGOPTIONS": options}, pass_fds=fds)
+    if status < 0:
+        raise SourceFailed(f"{dsn.display_name}: pg_dumpall was killed, or took more than {_TIMEOUT_SECONDS:.0f} s")
+    if status != 0:
+        reason = process.tail(public_messages(errors.text()))
+        raise SourceFailed(f"{dsn.display_name}: pg_dumpall ended with status {status}\n{reason}")
+    return roles
 
 
 def _quote_conninfo(value: str) -> str:

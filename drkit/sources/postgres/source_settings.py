@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal
+from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.system_catalog import parse_list_setting
 
@@ -27,12 +28,6 @@ _RECORDED_SETTINGS = (
     *("timezone", "timezone_abbreviations", "datestyle", "intervalstyle", "extra_float_digits", "bytea_output"),
     *("xmlbinary", "lc_monetary", "lc_numeric", "lc_time", "default_text_search_config", "search_path"),
 )
-# Ordered by precedence: database, role, role in database.
-_OVERRIDES = """
-select coalesce(r.rolname, ''), s.setconfig from pg_db_role_setting s left join pg_roles r on r.oid = s.setrole
- where s.setdatabase in (0, (select oid from pg_database where datname = current_database()))
-   and (s.setrole = 0 or s.setrole in (select relowner from pg_class))
- order by s.setdatabase <> 0"""
 
 NEUTRAL_SETTINGS = {
     "statement_timeout": "0",
@@ -58,11 +53,14 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     names = ", ".join(map(quote_literal, _RECORDED_SETTINGS))
     rows = session.execute(f"select lower(name), reset_val from pg_settings where lower(name) in ({names})")  # noqa: S608 - constants
     settings = {"": {str(name): str(value) for name, value in rows}}
-    for role, assignments in session.execute(_OVERRIDES):
-        for assignment in assignments:
-            name, _, value = assignment.partition("=")
-            if name.lower() in _RECORDED_SETTINGS or "." in name:
-                settings.setdefault(role, {})[name.lower()] = value
+    owners = {name for (name,) in session.execute("select distinct pg_get_userbyid(relowner) from pg_class")}
+
+    for setting in read_stored_settings(session):
+        name = setting.name.lower()
+        is_relevant = name in _RECORDED_SETTINGS or "." in name
+        if is_relevant and setting.value is not None and setting.role in {None, *owners}:
+            settings.setdefault(setting.role or "", {})[name] = setting.value
+
     return settings
 
 

@@ -13,8 +13,9 @@ from drkit.common.state import workspace
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import StoredDump
+from drkit.sources.postgres.role_script import MAX_SCRIPT_BYTES
 from drkit.vault.points.archive_reader import checked_blocks, stream_archive
-from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES, SourceEntry
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.vault import Vault
 
 _UNPACK_SECONDS = 6 * 3600.0
@@ -60,7 +61,7 @@ def read_globals(vault: Vault, source: SourceEntry) -> str:
     Raises:
         VerificationFailed: the archive does not match its checksum, or is implausibly large.
     """
-    if source.size > MAX_DESCRIPTOR_BYTES:
+    if source.size > MAX_SCRIPT_BYTES:
         raise VerificationFailed(f"{source.name} has {source.size} bytes, which is too large for a roles script")
     blocks: list[bytes] = []
     stream_archive(vault, source, blocks.append)

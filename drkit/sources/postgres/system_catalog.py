@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from drkit.cluster.sql.sql_session import SqlSession, StatementFailed, quote_identifier, quote_literal
+from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import PUBLIC_PROPERTIES
 from drkit.sources.postgres.extensions import installed_versions
 
@@ -341,12 +342,12 @@ def read_properties(session: SqlSession) -> Properties:
             where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
     ).fetchall()
     grants = [list(grant) for grant in privileges]
-    settings = session.execute(
-        """select r.rolname, s.setconfig from pg_catalog.pg_db_role_setting s
-             join pg_catalog.pg_database d on d.oid = s.setdatabase
-             left join pg_catalog.pg_roles r on r.oid = s.setrole
-            where d.datname = current_database() order by 1 nulls first"""
-    ).fetchall()
+
+    settings: dict[str | None, list[str]] = {}
+    for setting in read_stored_settings(session):
+        if setting.is_for_database and setting.value is not None:
+            settings.setdefault(setting.role, []).append(f"{setting.name}={setting.value}")
+
     return {
         "owner": owner,
         "provider": _LOCALE_PROVIDERS.get(catalog.get("datlocprovider", "c"), "libc"),
@@ -360,7 +361,7 @@ def read_properties(session: SqlSession) -> Properties:
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
         "privileges": None if catalog["datacl"] is None or grants == _DEFAULT_GRANTS else grants,
-        "settings": [[role, own] for role, values in settings if (own := _before_final_backup(values))],
+        "settings": [[role, own] for role, values in settings.items() if (own := _before_final_backup(values))],
     }
 
 

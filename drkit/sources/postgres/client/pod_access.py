@@ -20,6 +20,7 @@ from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.sql import sql_session
 from drkit.cluster.sql.connection import Login
 from drkit.cluster.sql.pod_client import SOCKET_DIRECTORY, PodClient
+from drkit.cluster.sql.stored_settings import UNKNOWN_MAJOR
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
 from drkit.sources.postgres.load.pg_restore import (
@@ -28,7 +29,7 @@ from drkit.sources.postgres.load.pg_restore import (
     indent_imitations,
     pg_restore_command,
 )
-from drkit.sources.postgres.roles import RoleDump
+from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
 _BLOCK = 64 * 1024
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2
@@ -117,8 +118,10 @@ class PodDatabase(PodClient):
 
     dump_format: str = CUSTOM_FORMAT
 
-    def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:  # noqa: ARG002 - the pod's pg_dump always matches
-        return self._execute(self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments))
+    def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:
+        return self._execute(
+            self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments, major=major)
+        )
 
     def globals(self) -> RoleDump:
         """Dump the server's roles, including password hashes."""
@@ -126,16 +129,9 @@ class PodDatabase(PodClient):
             "pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password", PGDATESTYLE="ISO"
         )
         with self._execute(argv) as running:
-            script = bytearray()
-            while block := os.read(running.fileno(), _BLOCK):
-                script += block
-                if len(script) > sql_session.MAX_OUTPUT_BYTES:
-                    message = (
-                        f"{self.address}: pg_dumpall printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of roles"
-                    )
-                    raise SourceFailed(message, "check the image of that pod")
+            roles = read_role_script(running.fileno(), passwords=True)
             running.finish()
-        return RoleDump(bytes(script), passwords=True)
+        return roles
 
     @property
     def maintenance_databases(self) -> tuple[str, ...]:
@@ -174,7 +170,10 @@ class PodDatabase(PodClient):
         return PodPgRestore(
             start=self._start_client,
             program=self._client_command(
-                *pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS, **MESSAGE_ENVIRONMENT
+                *pg_restore_command(["pg_restore"], self.database),
+                options=SESSION_OPTIONS,
+                major=UNKNOWN_MAJOR,
+                **MESSAGE_ENVIRONMENT,
             ),
             label=f"pg_restore in {self.address}",
         )

@@ -316,6 +316,7 @@ class PointInTimeRecovery:
         directory = self._stack.enter_context(create_point_directory(point))
         recovered_dumps.reopen_databases(server)
         roles, files = recovered_dumps.dump_roles(server, f"globals/{stream}", directory), {}
+        self.warnings += roles.details["warnings"]
         if physical and subjects[0].takes_all and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
         elif physical and subjects[0].takes_all:

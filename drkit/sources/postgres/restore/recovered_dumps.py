@@ -16,12 +16,14 @@ from drkit.cluster.sql.connection import libpq_environment
 from drkit.cluster.sql.sql_text import public_reason
 from drkit.common import process
 from drkit.common.errors import SourceFailed
+from drkit.common.streams import MemoryStream
 from drkit.common.watchdog import note_progress
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
 from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.role_script import read_role_script
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.wal.wal_recovery import RecoveredServer
 from drkit.steps.recovered_points import RECOVERED
@@ -67,10 +69,15 @@ def dump_database(server: RecoveredServer, source: str, name: str, directory: Pa
 
 
 def dump_roles(server: RecoveredServer, source: str, directory: Path) -> SourceEntry:
-    """Dump the roles with their passwords."""
+    """Dump the roles with their passwords. The entry's ``warnings`` name what was left out."""
     options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", f"--database={server.login}")
     with _run_client(server.scratch, server.login, "pg_dumpall", options) as output:
-        return _save_source(output, source, "globals.sql", directory)
+        roles = read_role_script(output.fileno(), passwords=True)
+        output.finish()
+
+    with MemoryStream(roles.sql, {}) as script:
+        entry = _save_source(script, source, "globals.sql", directory)
+    return entry.replace(details={"warnings": roles.describe_gaps(source)})
 
 
 def export_files(server: RecoveredServer, directory: Path) -> dict[str, str]:

@@ -19,9 +19,13 @@ from drkit.sources.postgres.restore.target_database import maintenance_session, 
 
 _ATTEMPTS = 3
 _WITH_PASSWORD = "select rolname from pg_catalog.pg_authid where rolpassword is not null"  # noqa: S105 - a query
+# A role can give its settings any size and any bytes, so only their checksums are read.
 _FACTS = """
-select rolname, 'attribute ' || substr(key, 4), value from pg_roles r, jsonb_each_text(to_jsonb(r) - 'rolconfig')
-union all select rolname, 'setting ' || split_part(setting, '=', 1), setting from pg_roles, unnest(rolconfig) setting
+select rolname, 'attribute ' || substr(key, 4), value
+  from (select rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolconnlimit,
+               rolvaliduntil, rolbypassrls from pg_roles) as r, jsonb_each_text(to_jsonb(r))
+union all select rolname, 'setting ' || split_part(setting, '=', 1), md5(setting)
+  from pg_roles, unnest(rolconfig) setting
 union all select pg_get_userbyid(member), 'group ' || pg_get_userbyid(roleid), '' from pg_auth_members"""
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
 from drkit.cluster.sql.sql_text import public_messages
+from drkit.cluster.sql.stored_settings import startup_options
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, VerificationFailed
 from drkit.common.tar import EntryType, TarInput, read_tar
@@ -19,10 +20,7 @@ from drkit.sources.postgres.scratch.locales import prepare_substitutes
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"
-_RECOVERED_OPTIONS = (
-    "-c role=none -c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0"
-    " -c default_transaction_read_only=off"
-)
+_RECOVERED_OPTIONS = "-c role=none -c session_preload_libraries= -c default_transaction_read_only=off"
 _SETTINGS = {
     "listen_addresses": "",
     # The data is disposable, so durability is off.
@@ -77,7 +75,7 @@ class ScratchServer:
     def dsn(self, database: str) -> Dsn:
         parameters = {"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}
         if self.user:
-            parameters |= {"user": self.user, "options": _RECOVERED_OPTIONS}
+            parameters |= {"user": self.user, "options": f"{startup_options(self.major)} {_RECOVERED_OPTIONS}"}
         # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
         return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=not self.user)
 

@@ -73,7 +73,7 @@ _REFUSED = re.compile(r"pg_hba\.conf|permission denied|must be superuser|authent
 _OUTPUT_SETTINGS = frozenset(
     {"TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config", "search_path"}
     | {"lc_monetary", "lc_numeric", "lc_time"}
-    | {"timezone_abbreviations", "extra_float_digits", "bytea_output", "xmlbinary"}
+    | {"timezone_abbreviations", "extra_float_digits", "bytea_output", "xmlbinary", "max_stack_depth"}
 )
 
 
@@ -130,7 +130,8 @@ class WalPrimary:
                 connection = replace(dsn, parameters={**_CONNECTION_DEFAULTS, **dsn.parameters}).connect()
             except psycopg.OperationalError as error:
                 errors.append(error)
-                if not (dsn.database in str(error) or _REFUSED.search(str(error))):
+                server_answered = "FATAL" in str(error) or dsn.database in str(error) or _REFUSED.search(str(error))
+                if not server_answered:
                     break
             else:
                 self.logins.insert(0, self.logins.pop(index))
@@ -143,7 +144,8 @@ class WalPrimary:
         self._read_clock(session)
 
     def _require_slot_allowed(self, session: Connection) -> None:
-        settings: dict[str, str] = dict(session.execute("select name, setting from pg_settings").fetchall())
+        query = "select name, setting from pg_settings where context <> 'user'"  # any owner can set the others
+        settings: dict[str, str] = dict(session.execute(query).fetchall())
         self._require_room_for_slot(session, settings)
         if "*" in settings["synchronous_standby_names"]:
             raise PreflightFailed(

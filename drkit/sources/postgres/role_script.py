@@ -1,0 +1,99 @@
+"""Read pg_dumpall's script of roles within a fixed amount of memory.
+
+Every database of a server needs this script, and every role can add a setting of up to 1 GB to it. So a statement
+that is too long is left out with a warning, and the rest is kept.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from drkit.common.errors import SourceFailed
+from drkit.common.text_format import join_truncated
+
+MAX_SETTING_BYTES = 128 * 1024
+"""Enough for a search path with thousands of schemas."""
+MAX_SCRIPT_BYTES = 64 * 1024**2
+
+_SHORT_STATEMENT_BYTES = 1024
+_ROOM_FOR_LONG_STATEMENTS = MAX_SCRIPT_BYTES // 8
+"""Beyond this size, a script takes only short statements: a role with CREATEROLE can add many long ones."""
+_BLOCK_BYTES = 64 * 1024
+_SHOWN_BYTES = 200
+_MAX_LISTED = 10
+_COMMENT_STARTS = (b"-", b"\\")
+# pg_dumpall doubles a quote inside quotes, also in E'…'.
+_QUOTED = re.compile(rb"""(?:[^'"]++|'[^']*+'|"[^"]*+")*+(?P<open>['"]?)""")
+_SUBJECT = re.compile(rb"""(?:"[^"]*"|[^'"])*""")
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoleDump:
+    """The SQL that creates a server's roles, and whether it includes password hashes."""
+
+    sql: bytes
+    passwords: bool
+    left_out: tuple[str, ...] = ()
+    """The start of each statement that was too long, without its value."""
+
+    def describe_gaps(self, source: str) -> list[str]:
+        """Return a warning for each thing that a restore of this source cannot bring back."""
+        gaps = []
+        if not self.passwords:
+            gaps.append("only a superuser can back up the passwords of roles; set them again after a restore")
+        if self.left_out:
+            statements = join_truncated(self.left_out, _MAX_LISTED)
+            gaps.append(f"these statements are too long and were left out: {statements}; shorten or reset the values")
+
+        return [f"{source}: {gap}" for gap in gaps]
+
+
+def read_role_script(fd: int, *, passwords: bool) -> RoleDump:
+    """Read the output of ``pg_dumpall --globals-only`` to its end.
+
+    Raises:
+        SourceFailed: the script exceeds ``MAX_SCRIPT_BYTES`` even without its long statements.
+    """
+    script = bytearray()
+    left_out: list[str] = []
+
+    for statement in _statements(iter(partial(os.read, fd, _BLOCK_BYTES), b"")):
+        limit = MAX_SETTING_BYTES if len(script) < _ROOM_FOR_LONG_STATEMENTS else _SHORT_STATEMENT_BYTES
+        if len(statement) <= limit:
+            script += statement
+        else:
+            subject = _SUBJECT.findall(statement[:_SHOWN_BYTES])[0]
+            left_out.append(f"{subject.decode(errors='replace').removesuffix('E').strip()} …")
+
+        if len(script) + len(left_out) * _SHOWN_BYTES > MAX_SCRIPT_BYTES:
+            raise SourceFailed(
+                f"pg_dumpall printed more than {MAX_SCRIPT_BYTES} bytes of roles", "drop the roles that are not needed"
+            )
+
+    return RoleDump(sql=bytes(script), passwords=passwords, left_out=tuple(left_out))
+
+
+def _statements(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield each statement or comment with its line break. One above ``MAX_SETTING_BYTES`` may be truncated."""
+    statement = bytearray()
+    open_quote = b""
+
+    for block in blocks:
+        is_inside_value = open_quote and open_quote not in block
+        pieces = [block] if is_inside_value else block.splitlines(keepends=True)
+
+        for piece in pieces:
+            if len(statement) <= MAX_SETTING_BYTES:
+                statement += piece
+            if not statement.startswith(_COMMENT_STARTS):
+                open_quote = next(_QUOTED.finditer(open_quote + piece))["open"]
+
+            if piece.endswith(b"\n") and not open_quote:
+                yield bytes(statement)
+                statement.clear()
+
+    yield bytes(statement)
