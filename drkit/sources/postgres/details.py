@@ -27,10 +27,15 @@ class DumpVersions(Value):
 class ExtensionUse(Value):
     """How a database depends on its extensions."""
 
-    schemas: list[str] = []
+    schema_of: dict[str, str] = {}
+    """The schema of each extension."""
     needed_for_rows: list[str] = []
     tables: dict[str, str] = {}
     """The extension that each of these tables belongs to."""
+
+    @property
+    def schemas(self) -> list[str]:
+        return sorted(set(self.schema_of.values()) - {"pg_catalog"})
 
 
 class TableFingerprint(Value):

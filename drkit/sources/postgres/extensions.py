@@ -20,9 +20,7 @@ select extension from dependent where classid = 'pg_class'::regclass
        select d.oid from pg_attrdef d join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
         where attgenerated <> '')
  group by 1 order by 1"""
-_SCHEMAS = """
-select distinct nspname from pg_extension join pg_namespace n on n.oid = extnamespace
- where nspname <> 'pg_catalog' order by 1"""
+_SCHEMAS = "select extname, nspname from pg_extension join pg_namespace n on n.oid = extnamespace order by 1"
 _MEMBER_TABLES = """
 select c.oid::regclass::text, extname from pg_class c
   join pg_depend on (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')
@@ -32,7 +30,7 @@ select c.oid::regclass::text, extname from pg_class c
 def read_extension_facts(session: SqlSession) -> ExtensionUse:
     """Return how the database depends on its extensions."""
     return ExtensionUse(
-        schemas=[name for (name,) in session.execute(_SCHEMAS)],
+        schema_of={str(name): str(schema) for name, schema in session.execute(_SCHEMAS)},
         needed_for_rows=[name for (name,) in session.execute(_NEEDED_FOR_ROWS)],
         tables={table: extension for table, extension in session.execute(_MEMBER_TABLES)},  # noqa: C416 - rows
     )
@@ -44,10 +42,10 @@ def installed_versions(session: SqlSession) -> dict[str, str]:
     return {str(name): str(version) for name, version in rows}
 
 
-def list_missing(session: SqlSession, details: DumpDetails) -> list[str]:
-    """Return the extensions that the server cannot create, and without which rows of the dump would be refused."""
+def list_missing(session: SqlSession, details: DumpDetails, needed: Iterable[str]) -> list[str]:
+    """Return those of the needed extensions that are not installed on the server."""
     available = {name for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
-    missing = set(details.extensions.needed_for_rows) - available
+    missing = set(needed) - available
     if version := details.versions.extensions.get("timescaledb"):
         query = "select 1 from pg_available_extension_versions where name = 'timescaledb' and version = "
         if "timescaledb" in available and not session.execute(query + quote_literal(version)).fetchall():

@@ -46,6 +46,13 @@ NEUTRAL_SETTINGS = {
     "lc_messages": "C",
 }
 """Overrides for the target's settings that could stop a load or change its meaning."""
+_RAISE_STACK_DEPTH = """do $$ begin
+    if pg_size_bytes(current_setting('max_stack_depth')) < pg_size_bytes('7MB') then
+        set max_stack_depth = '7MB';
+    end if;
+exception when others then null; end $$;
+"""
+"""Deeply nested values and expressions need it. Linux gives a process 8 MB, and PostgreSQL advises a margin of 1 MB."""
 
 
 def read_source_settings(session: SqlSession) -> SourceSettings:
@@ -95,7 +102,12 @@ def set_statement(settings: Mapping[str, str], *, local: bool) -> str:
     return f"do {quote_literal(f'begin {blocks}end')};\n"
 
 
+def neutral_script() -> str:
+    """Return the statements that prepare a session of a restore."""
+    return set_statement(NEUTRAL_SETTINGS, local=False) + _RAISE_STACK_DEPTH
+
+
 def neutralize_session(session: SqlSession) -> None:
     """Apply ``NEUTRAL_SETTINGS`` to a session of a restore."""
     session.execute("set statement_timeout = 0")
-    session.execute(set_statement(NEUTRAL_SETTINGS, local=False))
+    session.execute(neutral_script())

@@ -58,7 +58,7 @@ select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.reln
  order by 1
 """
 
-# Objects outside the system schemas that no extension owns.
+# Objects outside the system schemas that no extension owns. Some versions of PostGIS disown the schema tiger_data.
 _USER_OBJECTS = """
 with member as (select classid, objid from pg_catalog.pg_depend where deptype = 'e'),
      space as (select oid, nspname from pg_catalog.pg_namespace
@@ -84,6 +84,7 @@ select * from (
   select 'schema', pg_catalog.quote_ident(s.nspname) from space s
    where s.nspname <> 'public' and s.oid not in (select extnamespace from pg_catalog.pg_extension)
      and ('pg_catalog.pg_namespace'::regclass, s.oid) not in (select classid, objid from member)
+     and not (s.nspname = 'tiger_data' and 'postgis_tiger_geocoder' in (select extname from pg_catalog.pg_extension))
   union all
   select 'large object', oid::text from pg_catalog.pg_largeobject_metadata
 ) as found order by 1, 2
@@ -112,6 +113,7 @@ READ_ONLY = "default_transaction_read_only"
 FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
 """The spellings that ``drkit backup --final`` uses, and the setting of the user that each has replaced."""
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
+_FIRST_MAJOR_WITH_PROVIDERS = 15
 _DEFAULT_GRANTS = [[None, "CONNECT", False], [None, "TEMPORARY", False]]
 _LIST_SETTINGS = frozenset(
     {
@@ -369,8 +371,8 @@ def _before_final_backup(settings: list[str]) -> list[str]:
     return sorted({FINAL_SETTINGS.get(setting, setting) for setting in settings} - {""})
 
 
-def create_database_statement(name: str, encoding: str, original: Mapping[str, Any]) -> str:
-    """Return a ``CREATE DATABASE`` statement with the original encoding and locale."""
+def create_database_statement(session: SqlSession, name: str, encoding: str, original: Mapping[str, Any]) -> str:
+    """Return a ``CREATE DATABASE`` statement for the session's server, with the original encoding and locale."""
     statement = (
         f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
         f" lc_collate {quote_literal(original['collate'])} lc_ctype {quote_literal(original['ctype'])}"
@@ -378,6 +380,8 @@ def create_database_statement(name: str, encoding: str, original: Mapping[str, A
     provider = original["provider"]
     if provider != "libc" and original["locale"]:
         statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
+    elif server_major(session) >= _FIRST_MAJOR_WITH_PROVIDERS:  # the template may have another one
+        statement += " locale_provider libc"
     if original.get("icu_rules"):
         statement += f" icu_rules {quote_literal(original['icu_rules'])}"
     return statement
@@ -403,10 +407,25 @@ def property_statements(
     if grants is not None and (existing is None or (resumed and all(grant in grants for grant in existing))):
         queries.append(f"revoke all on database {database} from public")
         queries += [_grant_statement(database, *grant) for grant in grants]
-    if not current["settings"] or (resumed and _setting_pairs(current) <= _setting_pairs(original)):
-        for role, values in original["settings"]:
-            queries += [_setting_statement(database, role, value) for value in values]
-    return queries
+
+    return queries + _setting_statements(database, original, current)
+
+
+def _setting_statements(database: str, original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """Restore each setting for which the target has no other value.
+
+    The search path is always restored, because it names the dump's schemas. PostGIS sets its own in a new database.
+    """
+    own = {(role, value.partition("=")[0]) for role, value in _setting_pairs(current) - _setting_pairs(original)}
+    statements = []
+
+    for role, values in original["settings"]:
+        for value in values:
+            name = value.partition("=")[0]
+            if name == "search_path" or (role, name) not in own:
+                statements.append(_setting_statement(database, role, value))
+
+    return statements
 
 
 def _setting_pairs(properties: Mapping[str, Any]) -> set[tuple[str | None, str]]:
@@ -453,10 +472,23 @@ def parse_list_setting(text: str) -> list[str]:
     return names or [""]
 
 
+def is_same_property(name: str, first: object, second: object) -> bool:
+    """Compare two values of a property. The C library knows ``en_US.UTF-8`` also as ``en_US.utf8``."""
+    if name in ("collate", "ctype"):
+        return _normalize_locale(str(first)) == _normalize_locale(str(second))
+    return first == second
+
+
+def _normalize_locale(name: str) -> str:
+    return name.lower().replace("-", "")
+
+
 def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
     """Describe the properties of a restored database that differ from the original."""
     compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
-    changed = [name for name in compared if name in original and original[name] != current[name]]
+    changed = [
+        name for name in compared if name in original and not is_same_property(name, original[name], current[name])
+    ]
     public = {name: value for name, value in original.items() if name in PUBLIC_PROPERTIES}
     differences = [
         f"{name} is {current[name]!r}, was {original[name]!r}" if name in public else f"{name} differs"

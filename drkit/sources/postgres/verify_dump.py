@@ -208,16 +208,17 @@ def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: s
 
     encoding = details.encoding
     try:
-        server.execute(system_catalog.create_database_statement(name, encoding, details.properties))
+        server.execute(system_catalog.create_database_statement(server, name, encoding, details.properties))
     except psycopg.Error as error:
         c_locale = {"collate": "C", "ctype": "C", "provider": "libc", "locale": None}
-        server.execute(system_catalog.create_database_statement(name, encoding, c_locale))
+        server.execute(system_catalog.create_database_statement(server, name, encoding, c_locale))
         return str(error).partition("\n")[0]
     return ""
 
 
 def _require_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceEntry) -> None:
-    if missing := extensions.list_missing(server, DumpDetails.of(source)):
+    details = DumpDetails.of(source)
+    if missing := extensions.list_missing(server, details, details.extensions.needed_for_rows):
         raise PreflightFailed(
             f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
             "install their packages for this version; for a container, name an image in postgresql.scratch_image",
@@ -318,6 +319,9 @@ def _digest_restored_data(
     with scratch.dsn(name).connect() as connection:
         connection.execute(set_statement(DumpDetails.of(source).session, local=False))
         accepted = system_catalog.read_output_settings(connection)
+        neutralize_session(connection)
+        ((accepted["max_stack_depth"],),) = connection.execute("show max_stack_depth")
+
     with libpq_environment(scratch.dsn(name)) as (env, _):
         env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in accepted.items())
         argv = [*pg_dump, "--data-only", "--load-via-partition-root", "--no-password"]

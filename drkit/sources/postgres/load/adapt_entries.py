@@ -34,6 +34,13 @@ _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege
 _COLLATIONS = """select collname from pg_collation
  where collnamespace = 'pg_catalog'::regnamespace
    and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
+_FUNCTIONS_WITHOUT_PATH = """
+select p.oid::regprocedure::text from pg_proc p join pg_language l on l.oid = prolang
+ where current_setting('server_version_num')::int >= 170000
+   and p.oid > 16383 and prokind = 'f' and lanpltrusted and pg_has_role(proowner, 'usage')
+   and pronamespace::regnamespace::text !~ '^pg_'
+   and not exists (select from unnest(proconfig) as setting where starts_with(setting, 'search_path='))
+   and not exists (select from pg_depend where (classid, objid, deptype) = (p.tableoid, p.oid, 'e'))"""
 MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
 _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?("[^"]+"|\w++)(?!\.)""")
@@ -85,6 +92,8 @@ class EntryAdapter:
         ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
         self.ids_needing_path: set[int] = set()
         """The entries that get the source's settings although they show no expression."""
+        self.raised_limits: defaultdict[int, dict[str, str]] = defaultdict(dict)
+        """Additional settings, by the id of the entry that needs them."""
 
     def adapt(self, entry: TocEntry, *, freeze: bool) -> TocEntry:
         """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings.
@@ -112,11 +121,24 @@ class EntryAdapter:
             copy = self._copy_statement(entry, freeze=freeze)
             return replace(entry, copy=self._toc.encode(self.settings(entry)) + copy)
         has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
-        if entry.kind in _EVALUATING or has_expressions or entry.id in self.ids_needing_path:
+        is_repeated = entry.id in self.ids_needing_path or entry.id in self.raised_limits
+        if entry.kind in _EVALUATING and entry.id in self.ids_needing_path:
+            entry = self._with_path_in_functions(entry)
+        if entry.kind in _EVALUATING or has_expressions or is_repeated:
             return replace(entry, definition=self._toc.encode(self.settings(entry)) + entry.definition + _RESET)
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
         return entry
+
+    def _with_path_in_functions(self, entry: TocEntry) -> TocEntry:
+        """Give the database's functions the session's search path while the entry runs, in the same transaction.
+
+        Since version 17, PostgreSQL ignores the session's path when it builds an index or refreshes a view.
+        """
+        names = [name for (name,) in self._session.execute(_FUNCTIONS_WITHOUT_PATH)]
+        before = "".join(f"alter function {name} set search_path from current;" for name in names)
+        after = "".join(f"alter function {name} reset search_path;" for name in names)
+        return replace(entry, definition=self._toc.encode(before) + entry.definition + self._toc.encode(after))
 
     def _copy_statement(self, entry: TocEntry, *, freeze: bool) -> bytes:
         """Load rows frozen, which speeds up the load and the index builds."""
@@ -149,4 +171,4 @@ class EntryAdapter:
         if entry.kind == TABLE_DATA and self._details.encoding == "SQL_ASCII":
             settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
         settings["client_min_messages"] = "error"  # a function may warn about every row
-        return set_statement(settings, local=True)
+        return set_statement(settings | self.raised_limits.get(entry.id, {}), local=True)

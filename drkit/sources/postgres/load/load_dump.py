@@ -47,11 +47,14 @@ from drkit.sources.postgres.load.refused_rows import (
     restore_obstacle,
 )
 from drkit.sources.postgres.load.schema_privileges import SchemaPrivileges
+from drkit.sources.postgres.load.session_limits import settings_to_avoid
 from drkit.sources.postgres.roles import split_statements
 from drkit.sources.postgres.system_catalog import count_free_connections
 
 _PRIVILEGES = ("ACL", "DEFAULT ACL")
 """Restored last, because an owner may have revoked their own."""
+_LIMIT_ATTEMPTS = 4
+"""Each phase of an index build reports only its own need."""
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
@@ -263,7 +266,28 @@ class DumpLoad:
         if all(entry.has_data for entry in entries):  # repeated ones come in any order, but a stream cannot go back
             positions = {number: position for position, number in enumerate(self._entries)}
             entries = sorted(entries, key=lambda entry: positions[entry.id])
-        return self._runner.run([self._adapt(entry) for entry in entries])
+
+        errors = self._runner.run([self._adapt(entry) for entry in entries])
+        for _ in range(_LIMIT_ATTEMPTS):
+            if not self._raise_limits(errors):
+                break
+            # The other refused entries may depend on those that hit a limit.
+            refused_ids = {error.entry_id for error in errors}
+            remaining = self._runner.run([self._adapt(entry) for entry in entries if entry.id in refused_ids])
+            errors = remaining + [error for error in errors if error.entry_id is None and error not in remaining]
+
+        return errors
+
+    def _raise_limits(self, errors: Sequence[RestoreError]) -> bool:
+        """Give each entry that has hit a limit of its session other settings. Return whether there was one."""
+        raised = False
+        for error in errors:
+            settings = settings_to_avoid(error.server_message)
+            if settings and error.entry_id is not None:
+                self._adapter.raised_limits[error.entry_id].update(settings)
+                raised = True
+
+        return raised
 
     def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
         """Restore the entries of these kinds, and return all entries that remain, including the refused ones."""

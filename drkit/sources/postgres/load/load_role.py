@@ -101,6 +101,7 @@ def create_load_role(admin: SqlSession, tablespaces: Iterable[str]) -> Iterator[
         admin.execute(f"create role {role.name} login bypassrls password {quote_literal(role.verifier)}")
         for name in _PRIVILEGED_SETTINGS:
             admin.execute(f"alter role {role.name} set {name} = {quote_literal(NEUTRAL_SETTINGS[name])}")
+        admin.execute(f"alter role {role.name} set max_stack_depth from current")
         admin.execute(f"grant connect on database {quote_identifier(database)} to {role.name}")
         for name in tablespaces:  # the load replaces a missing one
             try_statement(admin, f"grant create on tablespace {quote_identifier(name)} to {role.name}")

@@ -35,13 +35,13 @@ from drkit.sources.postgres.dump_format import (
     file_blocks,
     statement_entry,
 )
-from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
+from drkit.sources.postgres.source_settings import neutral_script
 
 SESSION_OPTIONS = (
     "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"
     " -c default_transaction_read_only=off -c exit_on_error=off"
 )
-_SESSION_SETUP = f"{UNDO_DATABASE_ROLE};\n{set_statement(NEUTRAL_SETTINGS, local=False)}"
+_SESSION_SETUP = f"{UNDO_DATABASE_ROLE};\n{neutral_script()}"
 
 _COLOR = secrets.randbits(64)
 MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
@@ -66,8 +66,11 @@ _CONTENTION = re.compile(
     re.MULTILINE,
 )
 """Errors of the server that smaller transactions or a single session may avoid."""
+NO_SHARED_MEMORY = "could not resize shared memory segment"
+"""The load repeats such a statement without parallel workers."""
 _SERVER_FAILURE = re.compile(
     _ERROR_START
+    + f"(?!ERROR:  {NO_SHARED_MEMORY})"
     + r"(FATAL:|PANIC:|server closed the|no connection to|connection not open|SSL |could not (send|receive)"
     r"|ERROR:  (out of memory|canceling statement|terminating |temporary file size exceeds|invalid page in"
     r"|parallel worker failed|lost connection to parallel|database is not accepting|too many dynamic shared"

@@ -32,6 +32,8 @@ from drkit.sources.postgres.restore.target_database import (
     TargetDatabase,
     check_database,
     current_server,
+    loads_in_place,
+    maintenance_session,
 )
 from drkit.sources.postgres.stored_dump import read_globals
 from drkit.steps.plan_contents import DataLocation, PlannedChange
@@ -180,6 +182,10 @@ class LoadDatabase(DatabaseStep):
             return
         if not request.new_name:
             _require_time(context, self.source)
+        if _fills_empty_database(database):
+            yield PlannedChange(f"load the empty database {name}")
+            return
+        if not request.new_name:
             _refuse_cron(database)
         elif (original := database.details.properties["owner"]) != owner:
             yield PlannedChange(f"keep {owner} as the owner of {name}, in place of {original}")
@@ -260,6 +266,7 @@ class LoadDatabase(DatabaseStep):
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
         # A partial result replaces a live database only if the user has accepted that.
         replaces = database.swaps and find_owner(current_server(database.destination)) is not None
+        replaces = replaces and not _fills_empty_database(database)
         strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
         result = load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry, strict=strict)
         _warn(call, database, result.warnings)
@@ -350,6 +357,12 @@ def other_name(request: RestoreRequest, database: str) -> str:
     if name in {database, "postgres", "template0", "template1"} or len(name.encode()) > MAX_NAME_BYTES:
         raise UsageError(f"--as {name}: expected the name for a copy, of at most {MAX_NAME_BYTES} bytes")
     return name or database
+
+
+def _fills_empty_database(database: TargetDatabase) -> bool:
+    server = current_server(database.destination)
+    with maintenance_session(server) as session:
+        return loads_in_place(session, server, database)
 
 
 def _refuse_cron(database: TargetDatabase) -> None:

@@ -32,6 +32,7 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
+from drkit.sources.postgres.restore import target_fit
 from drkit.sources.postgres.restore.staging_database import (
     admit_all_roles,
     admit_granted_roles,
@@ -48,11 +49,14 @@ from drkit.sources.postgres.restore.staging_database import (
     staging_server,
     terminate_stale_sessions,
 )
+from drkit.sources.postgres.restore.swap_database import kept_name, swap_database
 from drkit.sources.postgres.restore.target_database import (
     MAX_LISTED_OBJECTS,
     TargetDatabase,
     database_session,
     fetch_one,
+    list_reasons_to_recreate,
+    loads_in_place,
     log_in,
     maintenance_session,
     require_empty,
@@ -86,6 +90,8 @@ def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *
 def create_database(database: TargetDatabase) -> list[str]:
     """Create a staging database with the original's encoding and locale, unless the target database exists.
 
+    An existing database that does not fit the dump is replaced with an empty one that does.
+
     Returns:
         Warnings about differences from the original.
     """
@@ -93,17 +99,43 @@ def create_database(database: TargetDatabase) -> list[str]:
     def step(server: DatabaseServer, _: int) -> list[str]:
         with maintenance_session(server) as session:
             drop_staging(session, server)
-            in_place = not database.swaps and database_exists(session, server.database)
-            return [] if in_place else _create_staging(session, server, database)
+            if not loads_in_place(session, server, database):
+                return _create_staging(session, server, database)
+
+        return _recreate_if_unfit(server, database)
 
     return retry_on_failover(database.destination, step)
+
+
+def _recreate_if_unfit(server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    """Swap in a database with the same owner, privileges and settings. The old one may have rows in its extensions."""
+    with database_session(server) as session:
+        reasons = list_reasons_to_recreate(session, server, database)
+        if not reasons:
+            return []
+
+        require_empty(session, server)
+        (oid,) = fetch_one(session, "select oid from pg_database where datname = current_database()")
+        warnings = _create_staging(session, server, database)
+        mark_verified(session, server)
+
+    kept = kept_name(server.database, str(oid))
+    swap_database(database, kept, is_copy=True)
+
+    recreated = f"the empty database {server.database} was recreated, because it had {', '.join(reasons)}"
+    return [*warnings, f"{recreated}; the previous one is kept as {kept}, and can be dropped"]
 
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
     name, encoding = staging_name(server.database), database.details.encoding
     # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
     limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
-    create = system_catalog.create_database_statement(name, encoding, database.details.properties)
+    create = system_catalog.create_database_statement(session, name, encoding, database.details.properties)
+
+    denied = target_fit.list_denied_in_new_database(session, server, database.details)
+    if denied and target_fit.template_provides(server, database.details, denied):
+        create = f"create database {quote_identifier(name)} template template1"
+
     try:
         session.execute(create + limit)
     except StatementFailed as error:
@@ -261,7 +293,7 @@ class _DatabaseLoad:
         server, staging = self.server, staging_name(self.server.database)
         with maintenance_session(server) as session:
             has_staging = has_own_staging(session, server)
-            if not (has_staging or self.database.swaps) and database_exists(session, server.database):
+            if not has_staging and loads_in_place(session, server, self.database):
                 return None
             if self.resumed or not has_staging:
                 drop_staging(session, server)

@@ -34,7 +34,8 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.programs import client_major, major_version
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import PgRestore
-from drkit.sources.postgres.restore.staging_database import database_exists
+from drkit.sources.postgres.restore import target_fit
+from drkit.sources.postgres.restore.staging_database import database_exists, find_marker
 from drkit.sources.postgres.source_settings import neutralize_session
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -62,7 +63,7 @@ class TargetDatabase:
     source: SourceEntry
     _: KW_ONLY
     swaps: bool = False
-    """The dump goes into a staging database even if the database exists; see ``swap_database``."""
+    """The dump goes into a staging database even if the database exists, if ``loads_in_place`` permits."""
 
     @cached_property
     def details(self) -> DumpDetails:
@@ -78,11 +79,12 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
     """Check that the dump can be restored into the database, without changing anything.
 
     Args:
-        accept_data_loss: continue although tables need an extension that the server does not have.
+        accept_data_loss: continue although an extension or the original's locale cannot be restored.
 
     Raises:
         TargetNotEmpty: the database contains objects.
-        PreflightFailed: the server is unreachable or too old, or an extension, a privilege or disk space is missing.
+        PreflightFailed: the server is unreachable or too old, or an extension, a locale, a privilege or disk space
+            is missing.
     """
     server = current_server(database.destination)
     with maintenance_session(server) as session:
@@ -90,17 +92,134 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_data
         _check_versions(session, server, database)
         if not accept_data_loss:
             _require_extensions(session, server, database)
-        exists = database_exists(session, server.database)
-        if not exists:
-            _require_createdb(session, server)
-        elif database.swaps:
+
+        if not loads_in_place(session, server, database):
+            _require_createdb(session, server, database)
+            if not accept_data_loss:
+                _check_new_database(session, server, database)
+            return
+
+    with database_session(server) as session:
+        if must_be_empty and database.swaps and system_catalog.list_user_objects(session):
             _require_rename(session, server)
-    if exists and not database.swaps:
-        with database_session(server) as session:
-            _check_encoding(session, server, database)
-            _require_create(session, server)
-            if must_be_empty:
-                require_empty(session, server)
+        _require_create(session, server)
+        if must_be_empty:
+            require_empty(session, server)
+        if not accept_data_loss:
+            _check_prepared_database(session, server, database)
+
+
+def loads_in_place(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> bool:
+    """Return whether the dump goes into the existing database, which must be empty, instead of a staging database.
+
+    An undo does that only if its user cannot create a replacement, so that an administrator can prepare the database.
+    """
+    if not database_exists(session, server.database):
+        return False
+    if not (database.swaps and _may_replace(session, server)):
+        return True
+    if not _list_unobtainable_extensions(session, server, database):
+        return False
+
+    with database_session(server) as inside:
+        return bool(find_marker(inside)) or not system_catalog.list_user_objects(inside)
+
+
+def list_reasons_to_recreate(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    """Return the conflicts of the session's database with the dump, if the user can replace it with one that fits."""
+    conflicts = _describe_conflicts(session, server, database)
+    if not (conflicts and _may_replace(session, server)):
+        return []
+
+    is_possible = not (
+        target_fit.list_missing_locales(session, database.details)
+        or _list_unobtainable_extensions(session, server, database)
+    )
+    return conflicts if is_possible else []
+
+
+def _describe_conflicts(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    belongs_to_operator = isinstance(server, PodDatabase) and server.database == "postgres"
+    return [] if belongs_to_operator else target_fit.describe_conflicts(session, database.details)
+
+
+def _list_unobtainable_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    denied = target_fit.list_denied_in_new_database(session, server, database.details)
+    if denied and target_fit.template_provides(server, database.details, denied):
+        return []
+    return denied
+
+
+def _check_new_database(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    _require_locales(session, server, database)
+
+    if denied := _list_unobtainable_extensions(session, server, database):
+        raise _extensions_denied(session, server, denied, _preparation_hint(session, server, database))
+
+
+def _check_prepared_database(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    if list_reasons_to_recreate(session, server, database):
+        return
+
+    if conflicts := _describe_conflicts(session, server, database):
+        _require_locales(session, server, database)
+        raise PreflightFailed(
+            f"{server.display_name} has {', '.join(conflicts)}, and {_current_user(session)} cannot recreate it",
+            f"{_preparation_hint(session, server, database)}\nto load it as it is, add --accept-data-loss",
+        )
+
+    if denied := target_fit.list_denied_here(session, database.details):
+        statements = _extension_statements(session, database, denied)
+        raise _extensions_denied(session, server, denied, f"as a superuser, run in that database: {statements}")
+
+
+def _extensions_denied(session: SqlSession, server: DatabaseServer, names: list[str], hint: str) -> PreflightFailed:
+    return PreflightFailed(
+        f"{server.display_name}: {_current_user(session)} may not create the extensions {', '.join(names)}",
+        f"use a dsn of a superuser, or {hint}\nto restore only what does not need them, add --accept-data-loss",
+    )
+
+
+def _preparation_hint(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> str:
+    """Return all that an administrator must do so that the user can load the dump."""
+    details = database.details
+    create = system_catalog.create_database_statement(session, server.database, details.encoding, details.properties)
+    hint = f"as a superuser, run: {create} owner {quote_identifier(_current_user(session))};"
+
+    if database_exists(session, server.database):
+        hint = f"rename the existing database and then, {hint}"
+    if denied := target_fit.list_denied_in_new_database(session, server, details):
+        hint += f"\nthen run in that database: {_extension_statements(session, database, denied)}"
+    return hint
+
+
+def _extension_statements(session: SqlSession, database: TargetDatabase, names: Sequence[str]) -> str:
+    user = quote_identifier(_current_user(session))
+    statements = []
+
+    for name in names:
+        schema = database.details.extensions.schema_of.get(name, "public")
+        if schema not in ("public", "pg_catalog"):
+            statements.append(f"create schema if not exists {quote_identifier(schema)} authorization {user};")
+        statements.append(
+            f"create extension if not exists {quote_identifier(name)} schema {quote_identifier(schema)} cascade;"
+        )
+
+    return " ".join(statements)
+
+
+def _current_user(session: SqlSession) -> str:
+    (user,) = fetch_one(session, "select current_user")
+    return str(user)
+
+
+def _require_locales(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    if missing := target_fit.list_missing_locales(session, database.details):
+        raise PreflightFailed(
+            f"{server.display_name} is missing the locale {', '.join(missing)}, so text would sort differently",
+            "install it (Debian: dpkg-reconfigure locales) and restart the server, or use the original's image;"
+            " to restore with another locale, add --accept-data-loss",
+        )
 
 
 def _require_primary(session: SqlSession, server: DatabaseServer) -> None:
@@ -139,35 +258,43 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
 
 
 def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    if missing := extensions.list_missing(session, database.details):
+    if missing := extensions.list_missing(session, database.details, database.details.versions.extensions):
         raise PreflightFailed(
-            f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
-            "install their packages on that server; or restore all other tables with --accept-data-loss",
+            f"{server.display_name} is missing the extensions {', '.join(missing)}",
+            "install their packages on that server; or restore what does not need them with --accept-data-loss",
         )
 
 
-def _require_createdb(session: SqlSession, server: DatabaseServer) -> None:
+def _require_createdb(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     allowed, user = fetch_one(
         session,
         "select rolsuper or rolcreatedb, rolname from pg_catalog.pg_roles where rolname = current_user",
     )
-    if not allowed:
-        raise PreflightFailed(
-            f"{server.display_name}: the database does not exist and {user} may not create it",
-            f"as a superuser, run: create database {quote_identifier(server.database)} owner {quote_identifier(user)};"
-            f" or: alter role {quote_identifier(user)} createdb",
-        )
+    if allowed:
+        return
+
+    hint = _preparation_hint(session, server, database)
+    if not _list_unobtainable_extensions(session, server, database):
+        hint += f" or: alter role {quote_identifier(user)} createdb"
+    raise PreflightFailed(f"{server.display_name}: the database does not exist and {user} may not create it", hint)
+
+
+def _may_replace(session: SqlSession, server: DatabaseServer) -> bool:
+    query = """select rolsuper or (rolcreatedb and pg_has_role(datdba, 'usage'))
+        from pg_catalog.pg_roles, pg_catalog.pg_database where rolname = current_user and datname = """
+    (allowed,) = fetch_one(session, query + quote_literal(server.database))
+    return bool(allowed)
 
 
 def _require_rename(session: SqlSession, server: DatabaseServer) -> None:
-    query = """select rolsuper or (rolcreatedb and pg_has_role(datdba, 'usage')), rolname
-        from pg_catalog.pg_roles, pg_catalog.pg_database where rolname = current_user and datname = """
-    allowed, user = fetch_one(session, query + quote_literal(server.database))
-    if not allowed:
-        raise PreflightFailed(
-            f"{server.display_name}: {user} may not replace the database",
-            "use a dsn of a superuser, or of the database's owner with the attribute CREATEDB",
-        )
+    if _may_replace(session, server):
+        return
+
+    owner = quote_identifier(system_catalog.read_properties(session)["owner"])
+    raise PreflightFailed(
+        f"{server.display_name}: {_current_user(session)} may not replace the database",
+        f"use a dsn of a superuser or of the owner; for the owner, as a superuser, run: alter role {owner} createdb",
+    )
 
 
 def require_empty(session: SqlSession, server: DatabaseServer) -> None:
@@ -178,16 +305,6 @@ def require_empty(session: SqlSession, server: DatabaseServer) -> None:
         raise TargetNotEmpty(
             f"{server.display_name} is not empty: {listed}; nothing was changed",
             "restore into an empty database, or replace the live one with drkit undo",
-        )
-
-
-def _check_encoding(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    actual = str(fetch_one(session, "select pg_catalog.getdatabaseencoding()")[0])
-    expected = database.details.encoding
-    if actual not in (expected, "UTF8"):
-        raise PreflightFailed(
-            f"{server.display_name} has the encoding {actual}, the dump is in {expected}",
-            f"create the database with encoding {expected} or UTF8, or drop it and let the restore create it",
         )
 
 
