@@ -1,12 +1,7 @@
-"""Databases that are hard to restore. Each script in ``dump_cases`` states what is expected in comments.
-
-CHECK: a query with equal results on both servers. REFUSED and WARNING: a pattern for each reported item.
-REPAIR: fixes the cause on the target; the reported statements must then complete the schema.
-"""
+"""Databases that are hard to restore, by each route. ``test_postgres_versions.py`` has other versions."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +22,7 @@ from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
 from drkit.steps.request import TableRequest
 from tests.support.postgres import versions
+from tests.support.postgres.dump_cases import CASES, SCHEMA, assert_restored, assert_verified, cases_for
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -37,22 +33,11 @@ from tests.support.postgres.dump_routes import (
     verify_deep,
 )
 from tests.support.postgres.standby import standby
-from tests.support.stages import not_applicable
 
 pytestmark = pytest.mark.slow
 
 
-CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
 INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
-SCHEMA = """
-select concat(conrelid::regclass, conname, pg_get_constraintdef(oid), conislocal, obj_description(oid))
-  from pg_constraint where oid > 16383
-union all select concat(pg_get_indexdef(indexrelid), indisvalid) from pg_index
- where indexrelid > 16383 and indexrelid::regclass::text !~ '^pg_toast'
-union all select concat(relname, relispopulated, relowner::regrole) from pg_class where relnamespace = 2200
-union all select concat(adrelid::regclass, pg_get_expr(adbin, adrelid)) from pg_attrdef
-union all select nspname from pg_namespace where nspname !~ '^pg_' order by 1"""
-OBSTACLES = ("default_transaction_read_only = on", "array_nulls = off", "transform_null_equals = on")
 both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 
 
@@ -68,22 +53,11 @@ def new_server(lab_directory: Path) -> Iterator[CaseServer]:
         yield case_server
 
 
-def _directives(script: str, name: str) -> list[str]:
-    return re.findall(rf"^-- {name}: (.*)", script, re.MULTILINE)
-
-
-def _create_case(case_server: CaseServer, case: str) -> str:
-    if any(case_server.postgres.major > int(major) for major in _directives(CASES[case], "UP-TO-VERSION")):
-        not_applicable("this version refuses such a database")
-    case_server.create(CASES[case])
-    return CASES[case]
-
-
 @pytest.mark.parametrize(
     ("case", "route", "exists"),
     [
         (case, route, exists)
-        for case in CASES
+        for case in cases_for(versions.DEFAULT)
         for route, exists in (("dsn", False), ("dsn", True), ("pod", False), ("pod", True), ("directory", False))
         if exists or case != "many_large_objects"
     ],
@@ -91,29 +65,12 @@ def _create_case(case_server: CaseServer, case: str) -> str:
 def test_case_is_restored(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:
-    script = _create_case(old_server, case)
-    new_server.clear()
-    if exists:
-        new_server.create(";".join(f"alter database {NAME} set {setting}" for setting in OBSTACLES))
-    result = back_up(old_server.access(route), tmp_path, content=not exists).restore(new_server.access(route))
-    assert_reported(result.refused, _directives(script, "REFUSED"))
-    assert_reported(result.warnings, _directives(script, "WARNING"))
-    assert new_server.databases() == [NAME]
-    for case_server in (old_server, new_server):
-        case_server.sql(f"alter database {NAME} reset all; alter database {NAME} set timezone = 'UTC'", "postgres")
-    for query in _directives(script, "CHECK"):
-        assert new_server.sql(query) == old_server.sql(query)
-    for statement in (*_directives(script, "REPAIR"), *(item.statement for item in result.refused)):
-        new_server.sql(statement)
-    assert new_server.sql(SCHEMA) == old_server.sql(SCHEMA)
+    assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)
 
 
-@pytest.mark.parametrize("case", sorted(CASES.keys() - {"many_large_objects"}))
+@pytest.mark.parametrize("case", sorted(set(cases_for(versions.DEFAULT)) - {"many_large_objects"}))
 def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
-    script = _create_case(old_server, case)
-    report = verify_deep(back_up(old_server.access(), tmp_path))
-    assert report.problems == report.warnings == ()
-    assert_reported(list(report.refused), _directives(script, "REFUSED"))
+    assert_verified(case, old_server, tmp_path)
 
 
 @both_routes
@@ -361,7 +318,7 @@ def test_other_roles_cannot_use_the_staging_database(
 
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
 def test_changed_partitions_are_detected(old_server: CaseServer, tmp_path: Path, change: str) -> None:
-    _create_case(old_server, "unusual_storage")
+    old_server.create(CASES["unusual_storage"])
     target = back_up(old_server.access(), tmp_path).target(old_server.access())
     old_server.sql(change)
     with pytest.raises(VerificationFailed, match=r"table public\.paint has"):
@@ -446,6 +403,6 @@ def test_other_encoding(old_server: CaseServer, new_server: CaseServer, tmp_path
     old_server.create(
         """create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'"
     )
-    new_server.create()
+    new_server.create(options="template template0 locale 'C'")
     assert back_up(old_server.access(route), tmp_path).restore(new_server.access(route)).refused == []
     assert new_server.sql('table "Maße"') == [("größer",)]

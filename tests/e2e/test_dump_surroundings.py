@@ -107,7 +107,7 @@ def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, targe
         r"create table word as values (E'gr\xf6\xdfe'), (E'gr\xc3\xbcn')",
         "template template0 encoding SQL_ASCII locale 'C'",
     )
-    target.create()
+    target.create(options="template template0 locale 'C'")
     result = back_up(source.access(), tmp_path).restore(target.access())
     assert_reported(result.refused, ["1 of the rows of public.word: invalid byte sequence"])
     assert target.sql("table word") == [("grün",)]
@@ -145,7 +145,7 @@ def test_child_of_an_extension_table(
 
 
 @pytest.mark.alone
-def test_missing_extension_stops_the_restore_only_if_tables_need_it(
+def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
     source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
 ) -> None:
     control = install_extension("create domain code as text; create function one() returns int return 1")
@@ -156,12 +156,16 @@ def test_missing_extension_stops_the_restore_only_if_tables_need_it(
     source.sql("create table coded (code code)")
     needed = back_up(source.access(), tmp_path)
     control.unlink()
-    assert_reported(harmless.restore(target.access()).refused, ["default of public.item.id", "extension drkit_test"])
-    assert "cannot test extension" in verify_deep(harmless).warnings[0]
-    target.clear()
-    with pytest.raises(PreflightFailed, match="which tables need") as stopped:
-        needed.restore(target.access())
+
+    with pytest.raises(PreflightFailed, match="missing the extensions drkit_test") as stopped:
+        harmless.restore(target.access())
     assert "--accept-data-loss" in stopped.value.hint
+
+    refused = harmless.restore(target.access(), accept_data_loss=True).refused
+    assert_reported(refused, ["default of public.item.id", "extension drkit_test"])
+    assert "cannot test extension" in verify_deep(harmless).warnings[0]
+
+    target.clear()
     assert needed.restore(target.access(), accept_data_loss=True).missing == {"public.coded": 0}
     assert target.sql("table item") == [(2,)]
 
@@ -340,7 +344,7 @@ def test_computed_text_is_compared_across_encodings(source: CaseServer, target: 
         update word set spelling = 'grüße'; create materialized view fresh as table word""",
         "template template0 encoding LATIN1 locale 'C'",
     )
-    target.create()
+    target.create(options="template template0 locale 'C'")
     result = back_up(source.access(), tmp_path).restore(target.access())
     assert_reported([*result.refused, *result.warnings], ["view public.stale: computed again, with other contents"])
 

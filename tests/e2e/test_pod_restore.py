@@ -145,7 +145,7 @@ def test_non_empty_database_is_refused(local_pod: LocalPod, database: Callable[.
     ("changed", "message"),
     [
         ({"versions": {"postgresql": "99.1", "extensions": {}}}, "the dump is from 99"),
-        ({"extensions": {"needed_for_rows": ["nowhere"]}}, "extensions nowhere"),
+        ({"versions": {"postgresql": "17.0", "extensions": {"nowhere": "1"}}}, "extensions nowhere"),
         ({"disk_bytes": 10**18}, "bytes are free"),
         ({"dump_format": "pg_dump-directory-tar"}, "staging directory"),
     ],

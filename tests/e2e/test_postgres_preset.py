@@ -51,6 +51,17 @@ def dump_all(pod: CommandPod) -> list[str]:
     return re.sub(r"\\(un)?restrict \w{20,}", "", run_psql(pod, r"\! pg_dumpall -E UTF8")).splitlines()
 
 
+def test_settings_of_one_owner_do_not_stop_the_dump_of_all(pod: CommandPod, postgres: LabPostgres) -> None:
+    with postgres_server(pod, postgres.bin_dir):
+        run_psql(pod, "create table notes as select 1; create database blog")
+        for setting in ("idle_session_timeout = 1", "transaction_timeout = 1", "local_preload_libraries = absent"):
+            run_psql(pod, f"alter database blog set {setting}")
+        entry = pod.back_up(preset="postgres")
+
+    assert entry.details["counts"] == {"postgres.public.notes": 1}
+    assert pod.verify(entry) == ContentReport()
+
+
 def test_awkward_server_comes_back(pod: CommandPod, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch) -> None:
     with postgres_server(pod, postgres.bin_dir):
         run_psql(pod, AWKWARD)

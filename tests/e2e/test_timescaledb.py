@@ -72,8 +72,8 @@ def server(image: str, clients: Path, lab_user: LabUser, tmp_path: Path) -> Iter
         yield CaseServer(postgres, tmp_path)
 
 
-@pytest.mark.parametrize("exists", [False, True])
-def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp_path: Path, exists: bool) -> None:
+@pytest.mark.parametrize("target", ["absent", "empty", "as in the image"])
+def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp_path: Path, target: str) -> None:
     server.create("create extension timescaledb")
     server.sql("""create table device (id int primary key); insert into device values (1);
         create table reading (at timestamptz not null, device int references device, unique (at, device));
@@ -81,7 +81,14 @@ def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp
         insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g;
         create role meter; alter table reading owner to meter""")
     backup = back_up(server.access(), tmp_path)
-    (server.create if exists else server.clear)()
+
+    server.clear()
+    if target != "absent":
+        server.create()
+    if target == "as in the image":
+        server.sql("create extension timescaledb", "template1")
+        server.sql("create extension timescaledb")
+
     assert backup.restore(server.access()).refused == []
     server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
     assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]

@@ -26,6 +26,9 @@ def test_partially_restored_properties_are_completed_on_resume() -> None:
 
 def test_existing_privileges_and_settings_are_preserved() -> None:
     custom = {**NEW, "privileges": [["guest", "CONNECT", False]], "settings": [[None, ["work_mem=1MB"]]]}
-    assert (
-        property_statements("shop", SEALED, custom) == property_statements("shop", SEALED, custom, resumed=True) == []
-    )
+
+    for resumed in (False, True):
+        assert property_statements("shop", SEALED, custom, resumed=resumed) == [
+            """alter database "shop" set "timezone" to 'UTC'""",
+            """alter role "app" in database "shop" set "work_mem" to '9MB'""",
+        ]

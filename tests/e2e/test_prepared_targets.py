@@ -1,0 +1,200 @@
+"""Restores into servers and databases as images and administrators prepare them.
+
+No image runs here: each test executes the statements of an image's start-up script.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from drkit.common.errors import PreflightFailed
+from drkit.sources.postgres.restore import load_and_verify
+from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
+from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
+
+_WORDS = "create table word as select unnest(array['a', 'B', 'é']) as spelling"
+_VECTORS = "create extension vector; set role shop; create table item as select '[1,2]'::vector as embedding"
+_LOCALE = """select encoding, datlocprovider, datcollate, datctype, datlocale, daticurules
+    from pg_database where datname = current_database()"""
+_ICU = "locale_provider icu icu_locale 'en-US'"
+# initdb-postgis.sh of the image postgis/postgis
+_POSTGIS_IMAGE = """create extension postgis; create extension postgis_topology;
+    create extension fuzzystrmatch; create extension postgis_tiger_geocoder;"""
+
+
+@pytest.fixture(scope="module")
+def source(lab_directory: Path) -> Iterator[CaseServer]:
+    with start_server(lab_directory) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def second_server(lab_directory: Path) -> Iterator[CaseServer]:
+    with start_server(lab_directory) as server:
+        yield server
+
+
+@pytest.fixture
+def target(second_server: CaseServer) -> CaseServer:
+    second_server.clear()
+    second_server.sql("alter role shop nocreatedb; drop extension if exists vector", "template1")
+    return second_server
+
+
+def follow_hint(server: CaseServer, hint: str, database: str = NAME) -> None:
+    """Do as a superuser what the hint's first remedy says."""
+    if "rename the existing database" in hint:
+        server.sql(f"alter database {database} rename to previous", "postgres")
+    for statement in re.findall(r"create database [^;]+", hint):
+        server.sql(statement, "postgres")
+    for statement in re.findall(r"create (?:schema|extension) [^;]+", hint):
+        server.sql(statement, database)
+
+
+@pytest.mark.parametrize(
+    ("original", "prepared", "route"),
+    [
+        pytest.param("locale 'C'", "", "dsn", id="Synapse"),
+        pytest.param("", "locale 'C'", "pod", id="CloudNativePG"),
+        pytest.param("lc_ctype 'C'", "", "dsn", id="ctype"),
+        pytest.param(f"{_ICU} icu_rules '&B < a'", _ICU, "dsn", id="rules"),
+        pytest.param("locale_provider builtin builtin_locale 'C.UTF-8'", _ICU, "dsn", id="provider"),
+        pytest.param("locale 'C'", "locale 'C' encoding LATIN1", "dsn", id="encoding"),
+    ],
+)
+def test_database_with_another_locale_is_recreated(
+    source: CaseServer, target: CaseServer, tmp_path: Path, original: str, prepared: str, route: str
+) -> None:
+    source.create(_WORDS, f"template template0 {original}")
+    target.create(f"alter database {NAME} set work_mem = '9MB'", f"template template0 owner shop {prepared}")
+
+    assert back_up(source.access(), tmp_path).restore(target.access(route)).refused == []
+
+    assert target.sql(_LOCALE) == source.sql(_LOCALE)
+    assert target.sql("table word order by 1") == source.sql("table word order by 1")
+    assert target.sql("show work_mem") == [("9MB",)]
+    assert target.sql(f"select datdba::regrole::text from pg_database where datname = '{NAME}'") == [("shop",)]
+
+
+def test_other_spelling_of_a_locale_is_no_difference(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(_WORDS)
+    target.create(options="template template0 locale 'C.utf8'")
+
+    back_up(source.access(), tmp_path).restore(target.access())
+
+    assert target.databases() == [NAME]
+
+
+def test_provider_of_the_template_is_not_inherited(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+    source.create(_WORDS)
+
+    with start_server(lab_directory) as target:
+        # The result of initdb --locale-provider=icu.
+        target.sql("update pg_database set datlocprovider = 'i', datlocale = 'en-US' where datistemplate", "postgres")
+        back_up(source.access(), tmp_path).restore(target.access())
+
+        assert target.sql(_LOCALE) == source.sql(_LOCALE)
+
+
+def test_missing_locale_stops_the_restore(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(_WORDS)
+    backup = back_up(source.access(), tmp_path)
+    backup.entry.details["properties"]["collate"] = "xx_XX.UTF-8"
+
+    with pytest.raises(PreflightFailed, match="missing the locale xx_XX"):
+        backup.restore(target.access())
+
+    assert target.databases() == []
+    assert backup.restore(target.access(), accept_data_loss=True).refused == []
+
+
+@pytest.mark.parametrize(
+    ("prepared", "attribute", "message"),
+    [
+        ("locale 'C'", "nocreatedb", "collate 'C' instead of 'C.UTF-8'"),
+        ("", "nocreatedb", "may not create the extensions vector"),
+        (None, "createdb", "may not create the extensions vector"),
+        (None, "nocreatedb", "may not create it"),
+    ],
+)
+def test_owner_is_stopped_before_the_load_and_the_hint_works(
+    source: CaseServer, target: CaseServer, tmp_path: Path, prepared: str | None, attribute: str, message: str
+) -> None:
+    source.create(_VECTORS, "owner shop")
+    backup = back_up(source.access(), tmp_path)
+    target.sql(f"alter role shop {attribute}", "postgres")
+    if prepared is not None:
+        target.create(options=f"template template0 owner shop {prepared}")
+
+    with pytest.raises(PreflightFailed, match=message) as stopped:
+        backup.restore(target.access(user="shop"))
+    follow_hint(target, stopped.value.hint)
+
+    assert backup.restore(target.access(user="shop")).refused == []
+    assert target.sql("select embedding::text from item") == [("[1,2]",)]
+
+
+def test_owner_gets_an_extension_from_the_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(_VECTORS, "owner shop")
+    target.sql("alter role shop createdb; create extension vector", "template1")
+
+    assert back_up(source.access(), tmp_path).restore(target.access(user="shop")).refused == []
+
+
+def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Path) -> None:
+    undo = ("undo", "database/shop", "--confirm", "shop")
+    target.create(_VECTORS, "owner shop")
+    site = Site(tmp_path, target.postgres, forked=True)
+    site.write({"shop": NAME})
+    (site.path / "from-0.dsn").write_text(target.postgres.address(NAME, user="shop", password="shop-password"))
+    site.run("backup")
+    target.sql("delete from item")
+
+    follow_hint(target, site.run(*undo, "--as", "copy", expect=16).err, "copy")
+    site.run(*undo, "--as", "copy")
+    assert target.sql("select count(*) from item", "copy") == [(1,)]
+
+    target.sql("alter role shop createdb")
+    refusal = site.run(*undo, expect=16).err
+    assert "may not create the extensions vector" in refusal
+    assert target.sql("select count(*) from item") == [(0,)]
+
+    follow_hint(target, refusal)
+    site.run(*undo)
+    assert target.sql("select count(*) from item") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    "extensions",
+    [
+        pytest.param(f"{_POSTGIS_IMAGE} select topology.createtopology('roads', 4326);", id="same image"),
+        pytest.param("create extension postgis schema app;", id="other schema", marks=pytest.mark.hours),
+    ],
+)
+def test_database_of_the_postgis_image(source: CaseServer, target: CaseServer, tmp_path: Path, extensions: str) -> None:
+    source.create(f"create schema app; {extensions}")
+    source.sql(f"alter database {NAME} set search_path = app, public; alter database {NAME} set timezone = 'CET'")
+    source.sql("create table place as select st_point(1, 2, 4326) as spot")
+    target.create(_POSTGIS_IMAGE)
+    backup = back_up(source.access(), tmp_path)
+
+    assert backup.restore(target.access()).refused == []
+    assert load_and_verify.restore_properties(backup.target(target.access())) == []
+    assert target.sql("select st_astext(spot), current_setting('timezone') from place") == [("POINT(1 2)", "CET")]
+
+
+def test_index_is_built_without_enough_shared_memory(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    """A parallel build puts all of ``maintenance_work_mem`` into /dev/shm, which is small in a container."""
+    source.create("""create extension vector;
+        create table item with (parallel_workers = 2) as select '[1,2]'::vector(2) as embedding;
+        set max_parallel_maintenance_workers = 0;
+        create index on item using hnsw (embedding vector_l2_ops)""")
+    target.create(f"alter database {NAME} set maintenance_work_mem = '2000GB'")
+
+    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
