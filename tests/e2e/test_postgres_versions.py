@@ -22,7 +22,6 @@ _DIFFER_BY_VERSION = (
     "inherited_not_null_dropped",
     "large_objects_with_grants",
     "new_in_18",
-    "rows_violate_not_null",
     "unqualified_call_in_partition_key",
     "unqualified_function_call",
 )
@@ -91,7 +90,7 @@ def test_undo_from_the_wal_and_from_a_dump(lab_directory: Path, tmp_path: Path, 
 
         server.sql("update place set name = 'archived'")
         before_mistake = datetime.now(UTC)
-        server.sql("delete from place")
+        server.sql("update place set name = 'mistake'")
         site.run("backup")
 
         site.run(*undo, "--at", before_mistake.isoformat(), "--no-save")

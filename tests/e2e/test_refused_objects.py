@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.test_dump_cases import CASES
+from tests.support.postgres.dump_cases import CASES
 from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

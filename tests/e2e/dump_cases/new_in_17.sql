@@ -8,7 +8,8 @@ create table booking (
     body jsonb,
     exclude (id with =)
 ) partition by range (id) using heap;
-create table booking_rest partition of booking default;
+create table booking_rest partition of booking default partition by hash (id);
+create table booking_leaf partition of booking_rest for values with (modulus 1, remainder 0);
 insert into booking (name, body) values ('Ä', '[{"seat": 1}, {"seat": 2}]');
 create view seat as select seat from booking, json_table(body, '$[*]' columns (seat int path '$.seat'));
 grant maintain on booking to public;

@@ -7,3 +7,4 @@ update pg_attribute set attnotnull = true where attrelid = 'item'::regclass and 
 -- REFUSED: NOT NULL of domain public.required
 -- REFUSED: NOT NULL of public.item.amount
 -- REPAIR: update item set amount = 0, code = 0
+-- UP-TO-VERSION: 17

@@ -27,6 +27,7 @@ _NEEDS_SETTINGS = re.compile(
 compare as text."""
 _GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
 _WORD = re.compile(rb"[\w\x80-\xff]+")
+_NO_STATEMENT = b";"
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
 _ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
@@ -71,6 +72,28 @@ def _functions_that_may_read(toc: Toc) -> set[bytes]:
     return readers
 
 
+def _redefine_partitioned_exclusions(toc: Toc) -> dict[int, bytes]:
+    """Return definitions, by entry id, with which the topmost table creates its exclusion constraint in all partitions.
+
+    pg_dump creates one for each partition and attaches its index, which PostgreSQL 17 refuses (``CompareIndexInfo``).
+    """
+    constraints = (entry for entry in toc.entries if entry.kind == "CONSTRAINT")
+    exclusions = {entry.id: entry for entry in constraints if b" EXCLUDE USING " in entry.definition}
+    attachments = (entry for entry in toc.entries if entry.kind == "INDEX ATTACH")
+    definitions: dict[int, bytes] = {}
+
+    for attachment in attachments:
+        for number in exclusions.keys() & set(attachment.dependencies):
+            constraint = exclusions[number]
+            is_of_partition = constraint.schema == attachment.schema and constraint.tag.endswith(b" " + attachment.tag)
+            if is_of_partition:
+                definitions[number] = definitions[attachment.id] = _NO_STATEMENT
+            else:
+                definitions.setdefault(number, constraint.definition.replace(b"ALTER TABLE ONLY ", b"ALTER TABLE ", 1))
+
+    return definitions
+
+
 class EntryAdapter:
     """Rewrites the entries of one dump for one empty database.
 
@@ -90,6 +113,7 @@ class EntryAdapter:
         warnings += [f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
         self._prepared_extensions = extensions.installed_versions(session)
         ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
+        self._redefined = _redefine_partitioned_exclusions(toc)
         self.ids_needing_path: set[int] = set()
         """The entries that get the source's settings although they show no expression."""
         self.raised_limits: defaultdict[int, dict[str, str]] = defaultdict(dict)
@@ -101,6 +125,8 @@ class EntryAdapter:
         Args:
             freeze: all tables are known to be created by this load, so they may be truncated and loaded frozen.
         """
+        if entry.id in self._redefined:
+            entry = replace(entry, definition=self._redefined[entry.id])
         if self._toc.text(entry.tablespace) not in self._tablespaces:
             entry = replace(entry, tablespace=b"")
         if entry.kind in _COLLATED:
