@@ -41,7 +41,8 @@ from drkit.service.monitor.deliveries import (
     last_delivery,
     record_delivery,
 )
-from drkit.service.monitor.job_events import JobChange, JobEvent
+from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
+from drkit.service.monitor.shared_switch import find_hidden_problems
 from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
@@ -71,11 +72,14 @@ _PING_SIGNALS: dict[JobChange, PingSignal] = {
 class AppriseServices:
     """Notification services, configured by Apprise URLs.
 
+    Args:
+        variable: where the user gave the URL, if not in ``notify.urls``.
+
     Raises:
         ConfigurationError: Apprise is not installed or does not support a URL.
     """
 
-    def __init__(self, urls: Sequence[str]) -> None:
+    def __init__(self, urls: Sequence[str], *, variable: str = "") -> None:
         try:
             import apprise  # noqa: PLC0415 - optional and slow to import
         except ImportError as error:
@@ -98,9 +102,10 @@ class AppriseServices:
         for number, url in enumerate(urls):
             service = apprise.Apprise(asset=asset)
             if not service.add(url):
+                origin = variable or f"notify.urls.{number}"
                 raise ConfigurationError(
-                    f"notify.urls.{number}: not a valid Apprise URL",
-                    "see the Apprise documentation for the URL format of your service",
+                    f"{origin}: not a valid Apprise URL",
+                    "for e-mail, use mailtos://USER:PASSWORD@DOMAIN; the Apprise documentation has the other services",
                 )
             self._services.append(service)
 
@@ -182,6 +187,7 @@ class Notifier:
         self._clock, self._reporter = clock, reporter
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
+        self._config = config
         self._switches = backup_switches(config)
         self._ping_client = PingClient()
         self._load_urls()
@@ -227,6 +233,15 @@ class Notifier:
         name = job if job in self._ping_urls else kind
         if name not in self._ping_urls:
             return
+
+        # The success of one backup must not clear the alarm for another that has the same switch.
+        is_shared = name == BACKUP and job != BACKUP
+        if is_shared and signal == "success":
+            problems = find_hidden_problems(self._config, job, self._clock.now())
+            if problems:
+                signal = "fail"
+                body = "; ".join(problems)
+
         if error := self._send_ping(name, signal, body):
             self._reporter.warn(error)
 

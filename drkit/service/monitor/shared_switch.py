@@ -1,0 +1,51 @@
+"""One dead man's switch for all backup jobs, which is what ``drkit init`` sets up."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from drkit.backup.recoverability import longest_interval, max_age
+from drkit.common.config.model import Config
+from drkit.common.config.sections import SOURCE_GROUPS
+from drkit.common.progress import make_log
+from drkit.service.monitor.job_events import BACKUP, JobHealth
+from drkit.service.schedule.job_records import JobRecord, JobStore, adoption_time
+
+
+def find_hidden_problems(config: Config, succeeded: str, now: datetime) -> list[str]:
+    """Return a line for each other job of ``notify.ping.backup`` that fails or is overdue.
+
+    Args:
+        succeeded: the job that is about to report its success, such as ``backup/databases``.
+    """
+    records = JobStore(config.cluster.name, make_log())
+    adopted = adoption_time(config.cluster.name).read()
+
+    problems = []
+    for group in SOURCE_GROUPS:
+        job = f"{BACKUP}/{group}"
+        is_used = group in config.vaults and group not in config.unused_vaults
+        shares_switch = job != succeeded and job not in config.notify.ping
+        record = records.get(job)
+        if not (is_used and shares_switch and record):
+            continue
+
+        if _is_failing(record, adopted):
+            problems.append(f"{job} is failing")
+        elif _is_overdue(record, config.vaults[group].schedule, now):
+            problems.append(f"{job} is overdue")
+    return problems
+
+
+def _is_failing(record: JobRecord, adopted: datetime | None) -> bool:
+    ran_on_lost_cluster = adopted is not None and record.last is not None and record.last.started <= adopted
+    return record.health is JobHealth.FAILING and not ran_on_lost_cluster
+
+
+def _is_overdue(record: JobRecord, schedule: str | None, now: datetime) -> bool:
+    if not schedule:
+        return False
+
+    seconds_since_due = (now - record.handled_until).total_seconds()
+    last_duration = record.last.seconds if record.last else 0
+    return seconds_since_due > max_age(longest_interval(schedule), 0, last_duration)
