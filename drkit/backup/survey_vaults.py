@@ -65,7 +65,7 @@ def survey_vaults(site: Site, reporter: Reporter) -> VaultSurvey:
         DrkitError: a descriptor is untrusted, or a vault is unreachable. It may hold the only complete copy of a point.
     """
     if messages := describe_unreadable_records(site.vaults.values(), site.slug):
-        raise PreflightFailed("\n".join(messages), "if drkit points lists all that you expect, delete the file")
+        raise PreflightFailed("\n".join(messages), "if `drkit points` lists all that you expect, delete the file")
     listings = _list_all_vaults(site)
     catalog = build_catalog(site.slug, listings, site.verifier)
     for problem in catalog.problems:

@@ -22,12 +22,14 @@ def adopt(identity: IdentityOption = None, config_file: ConfigOption = None, as_
 
     Without a restore, this machine takes over the configured cluster, for example from an opened bundle.
     """
+    from drkit.backup.escrow.bundle import read_identity
     from drkit.common.config.loader import find_config
     from drkit.restore.report_output import format_adoption
     from drkit.setup.adoption.adopt_cluster import adopt_cluster
 
+    key = read_identity(identity) if identity else None
     with reporter() as progress:
-        findings = adopt_cluster(find_config(config_file), identity, progress)
+        findings = adopt_cluster(find_config(config_file), key, progress)
     failed = any(finding.is_failure for finding in findings)
     if as_json:
         show_json({"adopted": not failed, "findings": findings})

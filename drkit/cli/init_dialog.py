@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from drkit.service.read_status import read_status
 from drkit.setup import config_file
 from drkit.setup.chart.chart_values import enable_chart
 from drkit.setup.checks.hetzner_checks import probe_token
-from drkit.setup.complete_config import SetupChoices, relocate_vaults
+from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_token, relocate_vaults
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
     READ_TOKEN_VARIABLE,
@@ -107,8 +107,9 @@ def _set_up(request: InitRequest) -> None:
         enable_chart(file)
     steps = _show_steps(request, complete_config(file, _read_choices(request), request.ask))
     connect_vaults(file, request.host_key, partial(request.ask, default=False), upload=request.upload_keys)
+    has_new_sources = any(step.subject == SOURCES for step in steps)
     with reporter() as progress:
-        done = list(protect(file, progress, has_new_sources=any(step.subject == SOURCES for step in steps)))
+        done = list(protect(file, progress, has_new_sources=has_new_sources, may_ask=request.interactive))
     steps += _show_steps(request, done)
     status, _ = read_status(open_site(file), reporter())
     if request.as_json:
@@ -177,30 +178,61 @@ def _require_same_setup(request: InitRequest) -> None:
 def _read_choices(request: InitRequest) -> SetupChoices:
     """Take each secret from its variable, or ask for it if the configuration has none."""
     config = load_config(request.to)
-
-    def read(variable: str, question: str, *, needed: bool) -> str:
-        value = request.options.environment.get(variable, "")
-        if not value and needed and request.interactive:
-            print_line(question)
-            value = typer.prompt(
-                f"{variable} (not shown; empty to skip)", default="", show_default=False, hide_input=True
-            )
-        return value.strip()
-
     needs_target = config.cluster.is_configured and not (config.rebuild_targets or request.choices.spares)
-    return replace(
-        request.choices,
-        token=read(TOKEN_VARIABLE, "A rebuild at Hetzner needs a Read & Write token.", needed=needs_target),
-        read_token=request.options.environment.get(READ_TOKEN_VARIABLE, "").strip(),
-        notify_url=read(
-            "NOTIFY_URL", "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC.", needed=not config.notify.urls
-        ),
-        ping_url=read(
-            "PING_URL",
-            "A service such as healthchecks.io tells you if backups stop.",
-            needed=not backup_switches(config),
-        ),
+
+    token = _read_secret(
+        request,
+        TOKEN_VARIABLE,
+        "A rebuild at Hetzner needs a Read & Write token.",
+        partial(check_token, config),
+        needed=needs_target,
     )
+    notify_url = _read_secret(
+        request,
+        "NOTIFY_URL",
+        "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC.",
+        check_notify_url,
+        needed=not config.notify.urls,
+    )
+    ping_url = _read_secret(
+        request,
+        "PING_URL",
+        "A service such as healthchecks.io tells you if backups stop.",
+        check_ping_url,
+        needed=not backup_switches(config),
+    )
+    read_token = request.options.environment.get(READ_TOKEN_VARIABLE, "").strip()
+    return replace(request.choices, token=token, read_token=read_token, notify_url=notify_url, ping_url=ping_url)
+
+
+def _read_secret(
+    request: InitRequest, variable: str, purpose: str, check: Callable[[str], None], *, needed: bool
+) -> str:
+    """Return the variable's value. On a terminal, ask until ``check`` accepts the value or the user skips it."""
+    value = request.options.environment.get(variable, "").strip()
+    if not (needed and request.interactive):
+        return value
+
+    if not value:
+        print_line(purpose)
+        value = _ask_for_secret(variable)
+
+    while value:
+        try:
+            check(value)
+        except DrkitError as error:
+            print_notice(f"{error.message}\n{error.hint}".strip())
+            value = _ask_for_secret(variable)
+        else:
+            break
+    return value
+
+
+def _ask_for_secret(variable: str) -> str:
+    answer: str = typer.prompt(
+        f"{variable} (not shown; empty to skip)", default="", show_default=False, hide_input=True
+    )
+    return answer.strip()
 
 
 def _show_steps(request: InitRequest, steps: Iterable[Finding]) -> list[Finding]:

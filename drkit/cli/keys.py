@@ -103,6 +103,7 @@ def check(
 
     Without --identity, only check that the last export is up to date.
     """
+    from drkit.backup.escrow.bundle import read_identity
     from drkit.backup.escrow.check_bundle import check_last_export, last_bundle_file, verify_bundle
     from drkit.vault.site import read_own_config
 
@@ -114,7 +115,7 @@ def check(
             print_line(f"escrow: {printable_message(current.message)}")
             print_line("decryption was not tested; run: drkit keys check --identity FILE")
         return
-    verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), identity)
+    verified = verify_bundle(bundle or last_bundle_file(read_own_config(config_file)[0]), read_identity(identity))
     share_keys(config_file)
     if as_json:
         show_json(verified)
@@ -142,10 +143,10 @@ def open_(
 
     This is the first step of a recovery on a new machine. The files are written unencrypted.
     """
-    from drkit.backup.escrow.bundle import README
+    from drkit.backup.escrow.bundle import README, read_identity
     from drkit.backup.escrow.open_bundle import open_escrow
 
-    opened = open_escrow(bundle, identity, into)
+    opened = open_escrow(bundle, read_identity(identity), into)
     if as_json:
         show_json(opened)
         return

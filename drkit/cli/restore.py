@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -51,6 +52,7 @@ from drkit.cli.restore_options import (
     parse_restore_time,
     parse_taken,
 )
+from drkit.common.config_option import resuming_with
 from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
@@ -123,13 +125,19 @@ def restore(
         old_is_dead=old_is_dead,
     )
     check_options(request, resuming=resume)  # before an error in the configuration can hide this one
+    ctx.with_resource(resuming_with(_options_for_resume(escrow, identity, no_adopt=no_adopt)))
     with ExitStack() as stack:
+        key = None
         if escrow:
             from drkit.cli.restore_escrow import open_configuration, open_identity
 
-            identity = open_identity(escrow, identity, stack)
-            config_file = open_configuration(escrow, identity, confirm, stack, temporary=plan or not to)
+            key = open_identity(escrow, identity)
+            config_file = open_configuration(escrow, key, confirm, stack, temporary=plan or not to)
             repeat_config_in_hints(ctx, config_file if to and not plan else None)
+        elif identity:
+            from drkit.backup.escrow.bundle import read_identity
+
+            key = read_identity(identity)
         if not to:
             raise missing_target_error(config_file)
         site = _open_for_restore(config_file, from_vault, started)
@@ -139,7 +147,24 @@ def restore(
             show_plan(preview_restore(site, request, resume=resume), as_json=as_json)
             return
         report = run_restore(site, request, confirm, resume=resume)
-        show_report(report if no_adopt else adopt_if_due(site, report, identity), as_json=as_json)
+        show_report(report if no_adopt else adopt_if_due(site, report, key), as_json=as_json)
+
+
+def _options_for_resume(escrow: Path | None, identity: Path | None, *, no_adopt: bool) -> list[str]:
+    """Return the options that act before or after the plan, so that the journal does not keep them."""
+    options = []
+    if escrow and _can_be_read_again(escrow):
+        options += ["--escrow", str(escrow)]
+    if identity and _can_be_read_again(identity):
+        options += ["--identity", str(identity)]
+    if no_adopt:
+        options.append("--no-adopt")
+    return options
+
+
+def _can_be_read_again(path: Path) -> bool:
+    is_descriptor = path == Path("/dev/stdin") or path.is_relative_to("/dev/fd")
+    return os.path.isfile(path) and not is_descriptor  # noqa: PTH113 - Path.is_file raises in an unreadable directory
 
 
 def _open_for_restore(config_file: Path | None, from_vault: str, started: float) -> Site:

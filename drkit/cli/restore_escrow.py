@@ -7,35 +7,36 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from drkit.backup.escrow.bundle import IDENTITY_PREFIX, read_identity_file
+from drkit.backup.escrow.bundle import IDENTITY_PREFIX, Identity, read_identity
 from drkit.backup.escrow.install_bundle import find_identity, install_bundle
 from drkit.backup.escrow.open_bundle import decrypt_bundle
 from drkit.cli.common import reporter, require_cluster_name
 from drkit.common import state
 from drkit.common.errors import UsageError
-from drkit.common.streams import memory_file
 
 _MEMORY = Path("/dev/shm")  # noqa: S108 - only a private directory is created in it
 
 
-def open_identity(bundle: Path, given: Path | None, stack: ExitStack) -> Path:
-    """Return a copy of the bundle's private key in memory. It is needed twice, and ``given`` may be a pipe."""
+def open_identity(bundle: Path, given: Path | None) -> Identity:
+    """Return the bundle's private key: the given one, one that lies nearby, or one that the user pastes."""
     file = given or find_identity(bundle)
-    return stack.enter_context(memory_file(read_identity_file(file) if file else _ask_for_identity(bundle)))
+    return read_identity(file) if file else _ask_for_identity(bundle)
 
 
-def _ask_for_identity(bundle: Path) -> bytes:
+def _ask_for_identity(bundle: Path) -> Identity:
     if sys.stdin is None or not sys.stdin.isatty():
         raise UsageError(f"no private key for {bundle} found beside it, here or in ~/.ssh", "add --identity FILE")
     answer = getpass.getpass(f"the bundle's private key: paste {IDENTITY_PREFIX}…, or type its file: ").strip()
     if answer.upper().startswith(IDENTITY_PREFIX):
-        return answer.upper().encode()
+        return Identity(name="the pasted key", text=answer.upper().encode())
     if not Path(answer).expanduser().is_file():  # the answer may be a part of the key, so it is not repeated
         raise UsageError("that is neither an age key nor a file", "try again, or add --identity FILE")
-    return read_identity_file(Path(answer).expanduser())
+    return read_identity(Path(answer).expanduser())
 
 
-def open_configuration(bundle: Path, identity: Path, confirmation: str, stack: ExitStack, *, temporary: bool) -> Path:
+def open_configuration(
+    bundle: Path, identity: Identity, confirmation: str, stack: ExitStack, *, temporary: bool
+) -> Path:
     """Return the bundle's ``drkit.yaml``. With ``temporary``, no key is written to a disk."""
     escrow = decrypt_bundle(bundle, identity)
 

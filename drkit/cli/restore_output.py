@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from pathlib import Path
 
 import typer
 
+from drkit.backup.escrow.bundle import Identity
 from drkit.cli.common import is_verbose, print_lines, reporter, require_cluster_name, show_json
 from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
@@ -130,7 +130,7 @@ def format_plan(plan: PlanPreview, *, brief: bool = False) -> list[str]:
     return lines
 
 
-def adopt_if_due(site: Site, report: RestoreReport, identity: Path | None) -> RestoreReport:
+def adopt_if_due(site: Site, report: RestoreReport, identity: Identity | None) -> RestoreReport:
     """Adopt the new cluster if the restore has moved the traffic to it."""
     if NOT_ADOPTED not in report.adoption:
         return report

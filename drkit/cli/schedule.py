@@ -214,7 +214,7 @@ def install(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
     from drkit.service.schedule.install_service import install_schedule
     from drkit.vault.site import read_own_config
 
-    result = install_schedule(*read_own_config(config_file))
+    result = install_schedule(*read_own_config(config_file), reporter())
     if result.is_failure:
         raise PreflightFailed(result.message, result.hint)
     if as_json:

@@ -225,6 +225,10 @@ class NoSuchPoint(DrkitError):
     exit_code = 15
 
 
+class SimilarNameExists(NoSuchPoint):
+    """The backup does not have the name, but it has a similar one, which the hint suggests."""
+
+
 class PreflightFailed(DrkitError):
     """A precondition is not met. Nothing was changed."""
 

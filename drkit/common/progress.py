@@ -308,6 +308,20 @@ class TerminalReporter:
             self._progress = None
 
     @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Draw nothing during the block, because each refresh would erase a prompt."""
+        progress = self._progress
+        if progress is None:
+            yield
+            return
+
+        progress.stop()
+        try:
+            yield
+        finally:
+            progress.start()
+
+    @contextmanager
     def task(self, name: str) -> Iterator[Task]:
         progress = self._progress
         if progress is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from drkit.common.errors import DrkitError, NoSuchPoint
+from drkit.common.errors import DrkitError, NoSuchPoint, SimilarNameExists
 from drkit.common.text_format import join_truncated
 from drkit.restore.open_backups import Backups
 from drkit.restore.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
@@ -54,8 +54,11 @@ def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequen
             return choice
     if empty:
         return empty[0]
-    errors[0].replace_message(f"{errors[0].message}; earlier points were searched too")
-    raise errors[0]
+
+    # What was deleted can be suggested only by an earlier backup.
+    error = next((error for error in errors if isinstance(error, SimilarNameExists)), errors[0])
+    error.replace_message(f"{error.message}; earlier points were searched too")
+    raise error
 
 
 def _warn_of_deleted(backups: Backups, request: RestoreRequest, contents: Contents, previous: SelectedSource) -> None:

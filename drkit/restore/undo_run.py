@@ -106,7 +106,7 @@ def _check_selection(request: RestoreRequest) -> None:
         if "/" not in name and (find_kind(name).name or find_kind(name.removesuffix("s")).name):
             raise UsageError(
                 f"{name} selects an entire kind of source",
-                f"name one of those that drkit points show lists; for a namespace of this name, use namespace/{name}",
+                f"name one source from `drkit points show`; for a namespace of this name, use namespace/{name}",
             )
     first, *others = request.only
     if request.new_name and (others or first.endswith("/") or not find_kind(first).restorer.restores_beside):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import pyrage
 
@@ -108,12 +108,39 @@ def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     update_config(file, changes)
 
 
+def check_notify_url(url: str) -> None:
+    """Raise ``ConfigurationError`` unless Apprise knows how to send to the URL."""
+    _split_url("NOTIFY_URL", url)
+    AppriseServices([register_url_secrets(url)], variable="NOTIFY_URL")
+
+
+def check_ping_url(url: str) -> None:
+    """Raise ``ConfigurationError`` unless the URL could be a dead man's switch."""
+    parts = _split_url("PING_URL", url)
+    if not (url.startswith(("http://", "https://")) and parts.hostname):
+        raise ConfigurationError("PING_URL: expected a URL that starts with https://")
+
+
+def _split_url(variable: str, url: str) -> SplitResult:
+    try:
+        return urlsplit(register_secret(url))
+    except ValueError:  # its text may quote a part of the secret
+        raise ConfigurationError(f"{variable}: not a valid URL", "percent-encode special characters") from None
+
+
+def check_token(config: Config, token: str) -> None:
+    """Raise ``DrkitError`` unless the token may write to the cluster's Hetzner project."""
+    probe_token(register_secret(token), TOKEN_VARIABLE, needs_write=True)
+    machines = cluster_machines(config.cluster, connect_cluster(config.cluster))
+    _require_project(TOKEN_VARIABLE, token, machines, ())
+
+
 def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Store the URLs in files, where the scheduler finds them. They replace those of an earlier ``drkit init``."""
     config = load_config(file)
     prefix = slug(config.cluster.name)
     if url := choices.notify_url:
-        AppriseServices([register_url_secrets(register_secret(url))])  # an invalid URL would stop the scheduler
+        check_notify_url(url)  # an invalid URL would stop the scheduler
         stored = _store(file, f"{prefix}.notify-url", url)
         others = [item for item in _written(file, "notify", "urls") if item not in (stored, {"env": "NOTIFY_URL"})]
         update_config(file, {("notify", "urls"): [*others, stored]})
@@ -121,8 +148,7 @@ def add_notification(file: Path, choices: SetupChoices) -> Iterator[str]:
             update_config(file, {("notify", "events"): ["failure", *config.notify.events]})
         yield f"stored: {stored['file']}"
     if url := choices.ping_url:
-        if not register_secret(url).startswith(("http://", "https://")):
-            raise ConfigurationError("PING_URL: expected a URL that starts with https://")
+        check_ping_url(url)
         stored = _store(file, f"{prefix}.ping-url", url)
         update_config(file, {("notify", "ping", BACKUP): stored})
         yield f"stored: {stored['file']}"

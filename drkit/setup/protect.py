@@ -7,6 +7,7 @@ from pathlib import Path
 
 from drkit.backup.backup_run import BackupRequest, backup
 from drkit.backup.copy_run import CopyRequest, copy_backups
+from drkit.backup.escrow.bundle import read_identity
 from drkit.backup.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
 from drkit.backup.escrow.renew_bundle import renew_bundle
 from drkit.backup.verify_run import VerifyRequest, verify
@@ -62,7 +63,7 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
             yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
-def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterator[Finding]:
+def protect(file: Path, reporter: Reporter, *, has_new_sources: bool, may_ask: bool) -> Iterator[Finding]:
     """Back up, test a restore, export a bundle, test the notification and start the schedule, each if it is due.
 
     Raises:
@@ -85,7 +86,8 @@ def protect(file: Path, reporter: Reporter, *, has_new_sources: bool) -> Iterato
     yield from _attempt("escrow", _export_bundle(site))
     yield from _attempt("copies", _make_first_copies(site, reporter))
     yield from _attempt("notification", _send_test(site, reporter))
-    for step in start_jobs(file, reporter):  # a host without systemd can still run the scheduler in another way
+    for step in start_jobs(file, reporter, may_ask=may_ask):
+        # A host without systemd can still run the scheduler in another way.
         yield step.replace(severity=Severity.WARNING) if step.is_failure and not site.config.kubernetes else step
 
 
@@ -119,7 +121,8 @@ def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
 
 def _export_bundle(site: Site) -> Iterator[str]:
     config, key = site.config, generated_key_path(site.config, site.file)
-    identity, last = key if key.exists() else None, last_export(config.cluster.name).read()
+    identity = read_identity(key) if key.exists() else None
+    last = last_export(config.cluster.name).read()
     if (identity and last and not last.opened) or compare_escrow(config, read_config_text(site.file)).is_failure:
         bundle = site.file.parent / default_bundle_path(config)
         renew_bundle(config, site.file, bundle, identity)

@@ -19,11 +19,15 @@ from drkit.vault.site import Site, open_site
 _SUBJECT = "schedule"
 
 
-def start_jobs(file: Path, reporter: Reporter) -> Iterator[Finding]:
-    """Install the systemd service, or give the chart's pods their Secrets and their image. Yield the outcome."""
+def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Iterator[Finding]:
+    """Install the systemd service, or give the chart's pods their Secrets and their image. Yield the outcome.
+
+    Args:
+        may_ask: whether sudo may ask for a password, if there is a terminal.
+    """
     site = open_site(file)
     if site.config.kubernetes is None:
-        yield install_schedule(site.config, file)
+        yield install_schedule(site.config, file, reporter if may_ask else None)
         return
     try:
         for message in _start_pods(site, reporter):

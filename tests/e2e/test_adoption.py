@@ -17,6 +17,7 @@ import pyrage
 import pytest
 from typer.testing import CliRunner, Result
 
+from drkit.backup.escrow.bundle import read_identity
 from drkit.backup.escrow.open_bundle import decrypt_bundle
 from drkit.cli.main import app
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
@@ -264,7 +265,7 @@ def test_blank_machine_protects_the_new_cluster(
         shutil.rmtree(memory)
         move, hand_back = (task["message"] for task in report["todo"])
         assert move.startswith("test" if in_memory else "move")
-        assert NEW in decrypt_bundle(Path(move.split()[4].rstrip(",")), identity).config
+        assert NEW in decrypt_bundle(Path(move.split()[4].rstrip(",")), read_identity(identity)).config
         assert f"Terraform again, hand it {NEW} (id 42)" in hand_back
         page = Path(report["report"]).read_text()
         assert page.index("Terraform") < page.index("measured RTO")

@@ -10,7 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from drkit.cli.init_dialog import InitRequest
+from drkit.cli.main import app
 from drkit.common.config import secrets
 from drkit.common.config.loader import find_config, load_config, update_config
 from drkit.setup.complete_config import add_sources
@@ -34,6 +37,17 @@ INIT = ("init", "--vault", "backups", "--offsite", "--external-schedule", "--ssh
 def risks() -> dict[str, str]:
     findings = json.loads(drkit("status", "--json", expect=24).stdout)["findings"]
     return {finding["subject"]: finding["hint"] for finding in findings if finding["severity"] != "note"}
+
+
+def init_with_answers(answers: list[str]) -> str:
+    """Run ``drkit init`` as on a terminal. It must succeed, so it has to ask again after each wrong answer."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(InitRequest, "interactive", True)
+        result = CliRunner().invoke(app, ["init"], input="\n".join(answers) + "\n")
+
+    assert result.exit_code == 0, result.output
+    assert not [answer for answer in answers if answer in result.output]
+    return result.stdout
 
 
 def take_escrow_away() -> None:
@@ -109,10 +123,14 @@ def test_cluster_at_hetzner(
 
     update_config(file, {("targets", "new-cluster", "token"): {"env": "HCLOUD_TOKEN"}})
     assert risks()["restore to new-cluster"] == "HCLOUD_TOKEN=… drkit init"
-    update_config(file, {("targets",): None, ("drills",): None})
-    monkeypatch.setenv("HCLOUD_TOKEN", api.token)
+    update_config(file, {("targets",): None, ("drills",): None, ("notify",): None})
     monkeypatch.setenv("HCLOUD_READ_TOKEN", api.read_only_token)
-    assert "never opened" in drkit("init").stdout
+    answers = [
+        *("a-mistyped-token", "a-shortened-token…", api.read_only_token, api.token),
+        *("owner@example.org", "json://[unclosed", file.with_name("k3s.notify-url").read_text().strip()),
+        *("hc-ping.example/1234", file.with_name("k3s.ping-url").read_text().strip()),
+    ]
+    assert "never opened" in init_with_answers(answers)
     token = load_config(file).cluster.token
     assert token
     assert secrets.fetch(token, "cluster.token") == api.read_only_token

@@ -283,7 +283,15 @@ def is_encrypted(text: bytes) -> bool:
     return text.lstrip().startswith((_AGE_MAGIC, ARMOR_BEGIN.encode()))
 
 
-def decrypt(encrypted: bytes, identity: Path) -> bytes:
+@dataclass(frozen=True, kw_only=True)
+class Identity:
+    """A private key, read once because its file may be a pipe. Messages use ``name``, such as the path as typed."""
+
+    name: str
+    text: bytes = field(repr=False)
+
+
+def decrypt(encrypted: bytes, identity: Identity) -> bytes:
     """Decrypt with an identity file from ``age-keygen`` or an SSH private key.
 
     Raises:
@@ -292,20 +300,20 @@ def decrypt(encrypted: bytes, identity: Path) -> bytes:
         VerificationFailed: the ciphertext is damaged.
     """
     try:
-        return pyrage.decrypt(encrypted, _read_identities(identity))
+        return pyrage.decrypt(encrypted, _parse_keys(identity))
     except pyrage.DecryptError as error:
         if "No matching keys" in str(error):
             raise WrongKey(
-                f"{identity} does not open the bundle: the key matches no recipient",
-                "use a private key whose public key is in escrow.recipients",
+                f"{identity.name} does not open the bundle: the key matches no recipient",
+                "use the file NAME.escrow-key that `drkit init` wrote, or another private key of escrow.recipients",
             ) from error
         raise VerificationFailed(
             f"the bundle is damaged or truncated: {error}", "use another copy of the bundle"
         ) from error
 
 
-def read_identity_file(file: Path) -> bytes:
-    """Return the text of a private key, or raise ``ConfigurationError``."""
+def read_identity(file: Path) -> Identity:
+    """Return the private key in a file, or raise ``ConfigurationError``."""
     try:
         with file.open("rb") as stream:
             text = stream.read(_MAX_IDENTITY_BYTES)
@@ -316,11 +324,11 @@ def read_identity_file(file: Path) -> bytes:
             f"--identity {file} is encrypted itself",
             f"pipe `age -d {file}` into this command, with --identity /dev/stdin",
         )
-    return text
+    return Identity(name=str(file), text=text)
 
 
-def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Identity]:
-    text = read_identity_file(file)
+def _parse_keys(identity: Identity) -> list[pyrage.x25519.Identity | pyrage.ssh.Identity]:
+    text = identity.text
     try:
         if b"PRIVATE KEY-----" in text:
             return [pyrage.ssh.Identity.from_buffer(text)]
@@ -330,9 +338,9 @@ def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Ide
         ]
     except pyrage.IdentityError as error:
         hint = "if the key has a passphrase, remove it from a copy in memory: ssh-keygen -p -f /dev/shm/COPY"
-        raise ConfigurationError(f"--identity {file}: {error}", hint if b"PRIVATE KEY-----" in text else "") from None
+        raise ConfigurationError(f"{identity.name}: {error}", hint if b"PRIVATE KEY-----" in text else "") from None
     if not identities:
         raise ConfigurationError(
-            f"--identity {file}: no key found", "expected a line AGE-SECRET-KEY-1…, or an SSH private key"
+            f"{identity.name}: no key found", "expected a line AGE-SECRET-KEY-1…, or an SSH private key"
         )
     return [*identities]

@@ -6,7 +6,7 @@ import hashlib
 from contextlib import ExitStack
 from pathlib import Path
 
-from drkit.backup.escrow.bundle import MissingItem
+from drkit.backup.escrow.bundle import Identity, MissingItem
 from drkit.backup.escrow.export_bundle import compare_escrow, last_export
 from drkit.backup.escrow.open_bundle import decrypt_bundle, load_config_in_memory, read_encrypted_bundle, record_opened
 from drkit.common.clock import format_timestamp
@@ -71,7 +71,7 @@ def last_bundle_file(config: Config) -> Path:
     return Path(last.file)
 
 
-def verify_bundle(file: Path, identity: Path) -> VerifiedBundle:
+def verify_bundle(file: Path, identity: Identity) -> VerifiedBundle:
     """Open every vault and verify its newest descriptor, using only the keys in the bundle.
 
     Raises:

@@ -27,7 +27,7 @@ def find_identity(file: Path) -> Path | None:
     nearby = [path for place in (file.parent, Path()) for pattern in _IDENTITY_PATTERNS for path in place.glob(pattern)]
     for candidate in filter(Path.is_file, (*nearby, *Path.home().glob(".ssh/id_*"))):
         with suppress(ConfigurationError, WrongKey):
-            bundle.decrypt(encrypted, candidate)
+            bundle.decrypt(encrypted, bundle.read_identity(candidate))
             return candidate
     return None
 

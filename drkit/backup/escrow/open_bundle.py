@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from drkit.backup.escrow import bundle, paper_copy
-from drkit.backup.escrow.bundle import CONFIG, Bundle, fingerprint_items
+from drkit.backup.escrow.bundle import CONFIG, Bundle, Identity, fingerprint_items
 from drkit.backup.escrow.collect_keys import collect_local_key_material
 from drkit.backup.escrow.export_bundle import ExportRecord, keep_bundle, last_export, needed_to_restore
 from drkit.cluster.kube.kubeconfig import describe_local_actions
@@ -38,7 +38,7 @@ class OpenedBundle(Value):
     runs: tuple[str, ...]
 
 
-def open_escrow(file: Path, identity: Path, directory: Path) -> OpenedBundle:
+def open_escrow(file: Path, identity: Identity, directory: Path) -> OpenedBundle:
     """Decrypt a bundle into a new directory."""
     escrow = decrypt_bundle(file, identity)
     commands = configured_commands(escrow)
@@ -105,7 +105,7 @@ def read_encrypted_bundle(file: Path) -> bytes:
     return paper_copy.decode_paper_lines(plain).encode()
 
 
-def decrypt_bundle(file: Path, identity: Path) -> Bundle:
+def decrypt_bundle(file: Path, identity: Identity) -> Bundle:
     """Decrypt and unpack a bundle with an age identity or an SSH private key.
 
     Raises:

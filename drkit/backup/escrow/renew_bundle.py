@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from drkit.backup.escrow.bundle import Identity
 from drkit.backup.escrow.check_bundle import verify_bundle
 from drkit.backup.escrow.export_bundle import EscrowExport, export_escrow
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 
 
-def renew_bundle(config: Config, file: Path, to: Path, identity: Path | None) -> EscrowExport:
+def renew_bundle(config: Config, file: Path, to: Path, identity: Identity | None) -> EscrowExport:
     """Write a bundle. With an identity, also verify that it opens the vaults."""
     exported = export_escrow(config, file, to, None, SystemClock().now())
     if identity is not None:

@@ -103,7 +103,8 @@ def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequen
 
 
 def _judge(findings: list[Finding]) -> dict[str, Any]:
-    findings = sorted(findings, key=lambda finding: -finding.severity.rank)
+    # A user works from the top. Most fixes change drkit.yaml, which would outdate a bundle that was already moved.
+    findings = sorted(findings, key=lambda finding: (-finding.severity.rank, finding.subject.startswith("escrow")))
     return {
         "verdict": VERDICT_BY_SEVERITY.get(worst_severity(findings), SAFE),
         "reasons": tuple(finding.message for finding in findings if finding.is_failure),

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from drkit.backup.backup_run import BackupRequest, backup
+from drkit.backup.escrow.bundle import Identity
 from drkit.backup.escrow.check_bundle import verify_bundle
 from drkit.backup.escrow.export_bundle import compare_escrow, last_export
 from drkit.backup.escrow.install_bundle import keep_opened_bundle
@@ -46,7 +47,7 @@ _LOCK_SECONDS = 600.0
 _RETRY = "drkit adopt"
 
 
-def adopt_cluster(file: Path, identity: Path | None, reporter: Reporter) -> tuple[Finding, ...]:
+def adopt_cluster(file: Path, identity: Identity | None, reporter: Reporter) -> tuple[Finding, ...]:
     """Adopt the last cluster or databases that this machine has restored, or else the configured ones.
 
     Raises:
@@ -65,7 +66,9 @@ def adopt_cluster(file: Path, identity: Path | None, reporter: Reporter) -> tupl
     return findings
 
 
-def adopt_after_restore(file: Path, report: RestoreReport, identity: Path | None, reporter: Reporter) -> RestoreReport:
+def adopt_after_restore(
+    file: Path, report: RestoreReport, identity: Identity | None, reporter: Reporter
+) -> RestoreReport:
     """Return the report with the outcome of the adoption. Neither an error nor a signal keeps it from the user."""
     findings: list[Finding] = []
 
@@ -108,7 +111,9 @@ def _done(message: str) -> Finding:
 
 
 class _Adoption:
-    def __init__(self, file: Path, history: RestoreHistory | None, identity: Path | None, reporter: Reporter) -> None:
+    def __init__(
+        self, file: Path, history: RestoreHistory | None, identity: Identity | None, reporter: Reporter
+    ) -> None:
         self._file, self._history, self._identity, self._reporter = file, history, identity, reporter
         self._is_configured = self._has_backup = False
 

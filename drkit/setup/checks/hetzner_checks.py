@@ -247,6 +247,9 @@ def _check_token(config: Config, secret: Secret, section: str, *, needs_write: b
 
 def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bool]:
     """Return a description of the token, and whether it may write. Raise ``PreflightFailed`` if it is of no use."""
+    if not token.isascii():  # an HTTP header could not carry it
+        raise PreflightFailed(f"{section}: the token has a character that no token has", "copy it again")
+
     client = hcloud.Client(
         token=token,
         api_endpoint=project.cloud_endpoint(),

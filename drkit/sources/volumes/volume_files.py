@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar, cast
 
 from drkit.common import watchdog
-from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SimilarNameExists, VerificationFailed
 from drkit.common.progress import Task
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
@@ -89,6 +90,12 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
         NoSuchPoint: a path is not in the backup.
         VerificationFailed: the archive is damaged.
     """
+    files = _list_existing(vault, source, paths)
+    _require_paths(vault, source, paths, (file.name for file in files))
+    return files
+
+
+def _list_existing(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> list[VolumeFile]:
     files: list[VolumeFile] = []
     task = AgentTask(
         function="read:list_files",
@@ -96,7 +103,6 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
         on_rows=lambda rows: files.extend(VolumeFile(*row) for row in rows),
     )
     _run(vault, source, task, Value)
-    _require_paths(source, paths, (file.name for file in files))
     return sorted(set(files))  # the agent starts again after a compaction
 
 
@@ -125,12 +131,27 @@ def diff_files(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) 
     return differences
 
 
-def _require_paths(source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:
-    if missing := set(paths).difference(".", *((name, printable_name(name)) for name in found)):
-        raise NoSuchPoint(
-            f"{min(missing)} not found in {source.name}",
-            f"list the files with drkit points files POINT {source.name}, or choose an earlier point",
-        )
+def _require_paths(vault: Vault, source: SourceEntry, paths: Sequence[str], found: Iterable[str]) -> None:
+    missing = set(paths).difference(".", *((name, printable_name(name)) for name in found))
+    if not missing:
+        return
+
+    path = Path(min(missing))
+    message = f"{path} not found in {source.name}"
+    rule = "a path starts at the volume's root, without the pod's mount point"
+    if meant := _without_mount_point(vault, source, path):
+        raise SimilarNameExists(message, f"{rule}; did you mean {meant}?")
+    raise NoSuchPoint(message, f"{rule}; search all backups: drkit find {shlex.quote(path.name)}")
+
+
+def _without_mount_point(vault: Vault, source: SourceEntry, path: Path) -> str | None:
+    """Return the longest end of the path that the backup has, such as ``img/a.jpg`` for ``data/img/a.jpg``."""
+    ends = ["/".join(path.parts[start:]) for start in range(1, len(path.parts))]
+    if not ends:
+        return None
+
+    existing = {printable_name(file.name) for file in _list_existing(vault, source, ends)}
+    return next((end for end in ends if end in existing), None)
 
 
 def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], directory: Path, task: Task) -> RestoredFiles:
@@ -142,7 +163,7 @@ def unpack_files(vault: Vault, source: SourceEntry, paths: Sequence[str], direct
     arguments = {**archive_arguments(source), "paths": spellings(paths)}
     unpack = AgentTask(function="extract:unpack", arguments=arguments, progress=task)
     unpacked = _run(vault, source, unpack, _UnpackedFiles, directory.absolute())
-    _require_paths(source, paths, unpacked.found)
+    _require_paths(vault, source, paths, unpacked.found)
     return unpacked
 
 

@@ -13,6 +13,9 @@ from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import Point, regular_points
 from drkit.vault.vault import unconfigured_vault_error
 
+_BY_THAT_TIME = "by that time"
+_TIMES_HINT = "list the times of all backups: drkit points"
+
 
 @dataclass(frozen=True)
 class SelectedSource:
@@ -78,7 +81,7 @@ def select_newest(
         del newest[choice.source.name]
     newest |= {choice.source.name: choice for choice in taken}
     omitted = [choice for choice in dropped if is_selected(choice.source, only) and choice.source.name not in newest]
-    chosen = _apply_selectors(newest.values(), only, "by that time" if at else "yet", omitted)
+    chosen = _apply_selectors(newest.values(), only, _BY_THAT_TIME if at else "yet", omitted)
     automatic = [choice for choice in chosen if choice not in taken]
     missed = [choice for choice in omitted if not choice.source.traits.comes_and_goes]
     return RecoverySet(chosen, _selection_warnings(automatic, missed, eligible), tuple(omitted))
@@ -102,7 +105,9 @@ def _selection_warnings(
             )
     for choice in sorted(omitted, key=lambda choice: choice.source.name):
         name, when = choice.source.name, format_timestamp(choice.point.created)
-        warnings.append(f"{name} is skipped: it was removed after {when}; to restore it: --only {name}, or --at {when}")
+        warnings.append(
+            f"{name} is skipped: it was removed after {when}; to restore it, select it by that name, or add --at {when}"
+        )
     return tuple(warnings)
 
 
@@ -189,20 +194,28 @@ def _apply_selectors(
     chosen = sorted(chosen, key=lambda choice: choice.source.name)
     for selector in only:
         if not any(matches_selector(choice.source, selector) for choice in chosen):
-            if similar := [choice.source.name for choice in chosen if choice.source.name.endswith(f"/{selector}")]:
-                raise NoSuchPoint(f"no source is named {selector}", f"did you mean --only {similar[0]}?")
-            available = ", ".join(choice.source.name for choice in chosen) or "nothing"
-            options = " ".join(
-                f"--only {choice.source.name}" for choice in omitted if matches_selector(choice.source, selector)
-            )
-            raise NoSuchPoint(
-                f"no complete backup of {selector} {scope} (available: {available})",
-                f"to restore removed sources: {options}" if options else "list them: drkit points show",
-            )
+            raise _unmatched_error(selector, scope, chosen, omitted)
     selected = tuple(choice for choice in chosen if is_selected(choice.source, only))
     if not selected:
-        raise NoSuchPoint(f"no recovery point {scope}", "create one: drkit backup")
+        hint = _TIMES_HINT if scope == _BY_THAT_TIME else "create one: drkit backup"
+        raise NoSuchPoint(f"no recovery point {scope}", hint)
     return selected
+
+
+def _unmatched_error(
+    selector: str, scope: str, chosen: Sequence[SelectedSource], omitted: Sequence[SelectedSource]
+) -> NoSuchPoint:
+    """Name no option in the hint: some commands take selectors as arguments."""
+    names = [choice.source.name for choice in chosen]
+    if longer := [name for name in names if name.endswith(f"/{selector}")]:
+        return NoSuchPoint(f"no source is named {selector}", f"did you mean {longer[0]}?")
+
+    message = f"no complete backup of {selector} {scope} (available: {', '.join(names) or 'nothing'})"
+    if removed := [choice.source.name for choice in omitted if matches_selector(choice.source, selector)]:
+        return NoSuchPoint(message, f"select removed sources by their full names: {' '.join(removed)}")
+    if scope == _BY_THAT_TIME:
+        return NoSuchPoint(message, _TIMES_HINT)
+    return NoSuchPoint(message, "list them: drkit points show")
 
 
 def _describe_incomplete(point: Point) -> str:

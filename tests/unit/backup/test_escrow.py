@@ -285,7 +285,7 @@ def test_invalid_identity_is_reported_without_its_content(text: str, tmp_path: P
     file = tmp_path / "identity"
     file.write_text(text)
     with pytest.raises(DrkitError) as raised:
-        bundle.decrypt(bundle.ARMOR_BEGIN.encode(), file)
+        bundle.decrypt(bundle.ARMOR_BEGIN.encode(), bundle.read_identity(file))
     assert raised.value.exit_code == 4
     assert "NONSENSE" not in raised.value.message
 

@@ -85,7 +85,7 @@ def test_dropped_database_is_restored_only_by_name_or_time() -> None:
     assert [choice.source.name for choice in named.chosen] == [B]
     by_kind = select_newest([newest, older], only=["databases"], expected=ExpectedSources())
     assert [choice.source.name for choice in by_kind.chosen] == [A]
-    assert any(f"--only {B}" in warning for warning in by_kind.warnings), "the hint explains how to select it"
+    assert any(B in warning and "select it by that name" in warning for warning in by_kind.warnings)
     earlier = select_newest([newest, older], at=NOON - HOUR, expected=ExpectedSources())
     assert len(earlier.chosen) == 2
 

@@ -252,7 +252,8 @@ class LoadDatabase(DatabaseStep):
                     accept_data_loss=context.request.accept_data_loss,
                 )
             except (TargetNotEmpty, PreflightFailed) as error:
-                if len(loads) > 1 or context.plan.mode.is_rebuild:
+                has_others = len(loads) > 1 or context.plan.mode.is_rebuild
+                if has_others and not context.request.is_undo:  # drkit undo has no such option
                     error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
                 problems.append(error)
         if problems:

@@ -164,7 +164,7 @@ def select_changes(sides: Sides, *, prefer: str) -> tuple[list[str], list[str]]:
     _refuse(
         [name for name in writes if name in logs and logs[name] in current and logs[name] not in backup],
         "an SQLite log without its database",
-        "name the database with --path, which restores its logs too",
+        "select the database file itself, which restores its logs too",
     )
     foreign = sorted(log for log in logs if logs[log] in backup and log in current and log not in sides.equal)
     conflicts += [log for log in foreign if log not in backup and current[log].st_size and not log.endswith("-shm")]

@@ -63,7 +63,7 @@ class Staging:
             raise TaskFailed(
                 "SourceFailed",
                 f"unpacked files differ from the backup: {format_names(extraction.inexact)}; nothing was changed",
-                "check that the volume can store their owners, times and attributes, or extract them with --into",
+                "check that the volume can store their owners, times and attributes, or use: drkit extract --into DIR",
             )
         return extraction
 
