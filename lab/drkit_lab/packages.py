@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import hashlib
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -59,6 +60,24 @@ def ensure_conda_programs(name: str, specs: Sequence[str], programs: Sequence[st
 def ensure_conda_environment(name: str, specs: Sequence[str]) -> Path:
     """Return the prefix of conda-forge packages that need their libraries and cannot be moved."""
     return _install_once(name, partial(_download_conda, name, specs))
+
+
+def ensure_python_environment(name: str, python_version: str, requirements: Path) -> Path:
+    """Return the prefix of conda-forge's Python with exactly the packages from PyPI that a lock file lists."""
+
+    def install(scratch: Path, prefix: Path) -> None:
+        programs = _download_conda(name, [f"python {python_version}.*", "pip"], scratch, prefix)
+        pip = [str(programs / "python"), "-m", "pip", "install", "--no-deps", "--no-compile"]
+
+        # The variables may name an index, a proxy or a certificate authority.
+        result = process.run([*pip, "-r", str(requirements)], deadline=_DOWNLOAD_SECONDS, env=dict(os.environ))
+        if result.status != 0:
+            raise PreflightFailed(
+                f"cannot install {name}: {process.tail(result.stderr)}", "check that PyPI is reachable"
+            )
+
+    digest = hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]
+    return _install_once(f"{name}-{python_version}-{digest}", install)
 
 
 def ensure_debian_files(name: str, packages: Sequence[str], suite: str) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import platform
+import re
 import shutil
 import subprocess
 import time
@@ -108,7 +109,9 @@ class GoModule:
     @property
     def programs(self) -> list[str]:
         """The names that Go gives to the programs."""
-        return [self.name if package == "." else package.rpartition("/")[2] for package in self.packages]
+        # Go leaves out a major version at the end of the path (go help build).
+        paths = [re.sub(r"/v\d+$", "", package) for package in self.packages]
+        return [self.name if path == "." else path.rpartition("/")[2] for path in paths]
 
 
 ADDONS_MODULE = GoModule(
