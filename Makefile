@@ -23,7 +23,7 @@ demo: ## back up a cluster in containers, destroy it and restore it
 		$(PYTHON_ENV)/python -m drkit_lab.demo cluster; \
 	else \
 		echo 'NOT SHOWN: the cluster needs Docker; showing a single database instead' >&2; \
-		$(PYTHON_ENV)/python -m drkit_lab.demo shop; \
+		$(MAKE) --no-print-directory demo-database; \
 	fi
 
 demo-database: ## back up one PostgreSQL database, drop it and restore it; needs no Docker

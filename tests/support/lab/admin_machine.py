@@ -25,7 +25,7 @@ from tests.support import ROOT
 from tests.support.runbooks import document
 from tests.support.terminal import Answers, converse
 
-_USER = "owner"
+USER = "owner"
 _PACKAGED = ("drkit", "chaos", "cronjobs", "runbooks", "pyproject.toml", "README.md", "LICENSE")
 _DOCKERFILE = """\
 ARG BASE
@@ -49,7 +49,7 @@ def build_admin_image(engine: DockerClient) -> str:
     listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *_PACKAGED]
     paths = subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()
     files = (
-        ContextFile("Dockerfile", _DOCKERFILE.format(user=_USER, packages=packages).encode()),
+        ContextFile("Dockerfile", _DOCKERFILE.format(user=USER, packages=packages).encode()),
         ContextFile("install.sh", install.encode()),
         # This machine may reach PyPI through a proxy.
         ContextFile("certificates.pem", Path(ssl.get_default_verify_paths().cafile).read_bytes()),
@@ -67,7 +67,7 @@ class AdminMachine:
 
     def type(self, commands: str, answers: Answers = (), *, expect: int = 0) -> str:
         """Run commands in a login shell on a terminal until one fails, and return the screen."""
-        login = ["--user", _USER, "--workdir", f"/home/{_USER}", "--env", "TERM=dumb", "--env", "COLUMNS=200"]
+        login = ["--user", USER, "--workdir", f"/home/{USER}", "--env", "TERM=dumb", "--env", "COLUMNS=200"]
         shell = ["bash", "--login", "-c", f"set -e\n{commands}"]
         status, screen = converse(["docker", "exec", "-it", *login, str(self.container.name), *shell], answers)
         assert status == expect, f"{commands}\n{screen}"
@@ -89,15 +89,15 @@ class AdminMachine:
         return self._run(f"cat {pattern}", b"")
 
     def _run(self, script: str, stdin: bytes) -> bytes:
-        argv = ["docker", "exec", "-i", "--user", _USER, str(self.container.name), "sh", "-c", script]
+        argv = ["docker", "exec", "-i", "--user", USER, str(self.container.name), "sh", "-c", script]
         return subprocess.check_output(argv, input=stdin)
 
     def make_with_docker(self, target: str) -> None:
         """Run make on the test's machine, which has a Docker engine, with this machine's drkit on the PATH."""
-        drkit = f"/home/{_USER}/.local/bin/drkit"
+        drkit = f"/home/{USER}/.local/bin/drkit"
         with TemporaryDirectory() as directory:
             wrapper = Path(directory, "drkit")
-            wrapper.write_text(f'#!/bin/sh\nexec docker exec -i --user {_USER} {self.container.name} {drkit} "$@"\n')
+            wrapper.write_text(f'#!/bin/sh\nexec docker exec -i --user {USER} {self.container.name} {drkit} "$@"\n')
             wrapper.chmod(0o755)
             env = os.environ | {"PATH": f"{directory}:{os.environ['PATH']}", "KUBECONFIG": os.devnull}
             subprocess.run(["make", target], cwd=ROOT, env=env, check=True)

@@ -1,0 +1,76 @@
+"""A new user's first hour on Debian 13, with the commands of the README and the quick start.
+
+Each test has its own machine, so that neither can rely on a package that the other one has installed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from docker import DockerClient
+
+from tests.support.guide_reader import fill_in
+from tests.support.http_sink import sink
+from tests.support.lab.admin_machine import AdminMachine
+from tests.support.lab.clean_machine import CLONE, SUDO, clean_machine, host_address
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.runbooks import document
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+
+LOGIN = "shop:shop-password@localhost"
+CREATE_SHOP = f"""
+sudo -iu postgres psql -c "create user shop createdb password 'shop-password'" -c 'create database shop owner shop'
+psql postgresql://{LOGIN}/shop -c 'create table orders as select generate_series(1, 100) as id'
+"""
+
+
+@pytest.fixture
+def machine(docker_engine: DockerClient) -> Iterator[AdminMachine]:
+    with clean_machine(docker_engine) as running:
+        yield running
+
+
+@pytest.mark.slow
+def test_installation_and_quick_start(machine: AdminMachine) -> None:
+    install = next(block for block in document("README.md").blocks if "pipx install" in block.text)
+    machine.type(f"cd {CLONE}\n{install.text}", [SUDO])
+    machine.type(CREATE_SHOP, [SUDO])
+
+    init, move, restore = fill_in(document("docs/quick-start.md"), {"USER:PASSWORD@HOST": LOGIN}).blocks
+    with sink(host_address(machine)) as inbox:
+        answers = [
+            ("Name for these backups", ""),
+            ("Store them in", ""),
+            ("NOTIFY_URL (not shown", "owner@example.org"),
+            ("NOTIFY_URL (not shown", f"json://{inbox.address}/message"),
+            ("PING_URL (not shown", f"http://{inbox.address}/ping"),
+            SUDO,
+        ]
+        assert "the backup was restored in a test" in machine.type(init.text, answers)
+        machine.type("systemctl is-enabled drkit\nsystemctl is-active drkit")
+
+        # This test has no second machine, so it declares the default directory to be one.
+        machine.type("drkit init --offsite")
+        assert "shop: SAFE" in machine.type(move.text)
+
+    machine.type(restore.text)
+    total = machine.type(f"psql postgresql://{LOGIN}/shop_restored -P pager=off -Atc 'select sum(id) from orders'")
+    assert total.strip() == "5050"
+
+
+@pytest.mark.hours
+def test_demo_without_root_and_without_docker(machine: AdminMachine) -> None:
+    assert "with git, make and python3" in document("README.md").text
+    machine.type("sudo apt install git make python3", [SUDO])
+
+    missing = machine.type(f"cd {CLONE}\nmake demo-database", expect=2)
+    (install,) = re.findall(r"(?m)^ *(sudo .*)", missing)
+    machine.type(f"cd {CLONE}\n{install}", [SUDO])
+
+    # Without Docker, this runs `make demo-database`.
+    screen = machine.type(f"cd {CLONE}\nmake demo")
+    assert "the cluster needs Docker" in screen
+    assert "all steps passed" in screen
