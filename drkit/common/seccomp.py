@@ -5,6 +5,8 @@ from __future__ import annotations
 import ctypes
 import os
 
+from drkit.common.system_calls import memfd_create
+
 # From seccomp.h.
 ALLOW, ERRNO, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 7
 
@@ -42,7 +44,8 @@ class SeccompFilter:
 
     def export(self) -> int:
         """Return an inheritable file descriptor with the compiled filter."""
-        fd = os.memfd_create("seccomp", 0)
+        fd = memfd_create("seccomp")
+        os.set_inheritable(fd, True)  # noqa: FBT003 - it has no keyword
         _check_seccomp(self._library.seccomp_export_bpf(self._context, fd))
         os.lseek(fd, 0, os.SEEK_SET)
         return fd

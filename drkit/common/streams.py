@@ -13,6 +13,7 @@ from typing import IO, Any, Protocol, Self
 
 from drkit.common import watchdog
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.system_calls import memfd_create
 from drkit.common.tar import TarInput
 
 Write = Callable[[bytes], None]
@@ -228,7 +229,7 @@ class MemoryStream:
     def __init__(self, content: bytes, details: dict[str, Any] | None = None) -> None:
         self._details = details or {}
         self._content = content
-        self._fd = os.memfd_create("drkit")
+        self._fd = memfd_create("drkit")
         write_all(self._fd, memoryview(content))
         os.lseek(self._fd, 0, os.SEEK_SET)
 
@@ -257,7 +258,7 @@ class MemoryStream:
 
 def new_memory_file() -> IO[bytes]:
     """Return an empty file for writing that never touches a disk. The caller must close it."""
-    return os.fdopen(os.memfd_create("drkit"), "wb")
+    return os.fdopen(memfd_create("drkit"), "wb")
 
 
 @contextmanager

@@ -30,6 +30,7 @@ from drkit.common.clock import Clock, parse_timestamp
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
 from drkit.common.streams import write_all
+from drkit.common.system_calls import memfd_create
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _LOOPBACK = ("127.0.0.1", "::1", "localhost")
@@ -396,7 +397,7 @@ class CredentialProvider:
 
 def _load_key_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
     """Load the pair through an in-memory file, because OpenSSL reads keys only from files."""
-    fd = os.memfd_create("client-certificate")
+    fd = memfd_create("client-certificate")
     try:
         write_all(fd, memoryview(certificate.rstrip() + b"\n" + key))
         # The empty password turns a terminal prompt for an encrypted key into an error.

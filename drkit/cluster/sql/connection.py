@@ -16,6 +16,7 @@ from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_
 from drkit.common import process
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
+from drkit.common.system_calls import memfd_create
 
 if TYPE_CHECKING:
     import psycopg
@@ -259,7 +260,7 @@ def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...
     if dsn.password is None:
         yield env, ()
         return
-    passfile = os.memfd_create("pgpass")
+    passfile = memfd_create("pgpass")
     try:
         os.fchmod(passfile, 0o600)
         escaped = dsn.password.replace("\\", "\\\\").replace(":", "\\:")

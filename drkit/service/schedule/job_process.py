@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.common import process, progress, shutdown
+from drkit.common.system_calls import pidfd_open
 from drkit.service.monitor.job_events import JobOutcome
 from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES
 
@@ -94,7 +95,7 @@ class _Supervisor:
         stop_reason: JobOutcome | None = None
         deadline, kill_at = time.monotonic() + limit, float("inf")
         with ExitStack() as stack:
-            exited = os.pidfd_open(self._child.pid)
+            exited = pidfd_open(self._child.pid)
             stack.callback(os.close, exited)
             selector = stack.enter_context(selectors.DefaultSelector())
             selector.register(exited, selectors.EVENT_READ)

@@ -42,7 +42,12 @@ _AGENT_ERRORS = {
 _BOOTSTRAP = """
 import gc, os, sys
 gc.disable()
-bundle, size = os.memfd_create("drkit"), int(sys.argv[1])
+if hasattr(os, "memfd_create"):
+    bundle = os.memfd_create("drkit")
+else:
+    import ctypes
+    bundle = ctypes.CDLL(None).memfd_create(b"drkit", 1)
+size = int(sys.argv[1])
 while size:
     size -= os.write(bundle, os.read(0, size) or sys.exit("drkit has disconnected"))
 sys.path.insert(0, f"/proc/self/fd/{bundle}")
