@@ -874,6 +874,7 @@ spec:
             - {name: DRKIT_COMPONENT, value: service}
             - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
             - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+            - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
           ports:
             - {name: metrics, containerPort: 9090}
           readinessProbe:
@@ -1003,6 +1004,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: backup-cluster}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1102,6 +1104,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: backup-databases}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1200,6 +1203,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: drills}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1303,6 +1307,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: drills-away}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1403,6 +1408,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: prune}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1501,6 +1507,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: verify}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}
@@ -1600,6 +1607,7 @@ spec:
                 - {name: DRKIT_COMPONENT, value: verify-deep}
                 - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
                 - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+                - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1Gi}

@@ -65,6 +65,9 @@ containers:
       - {name: DRKIT_COMPONENT, value: {{ $name }}}
       - {name: XDG_STATE_HOME, value: /var/lib/drkit/shared/state}
       - {name: XDG_CACHE_HOME, value: /var/lib/drkit/shared/cache}
+      {{- if not (hasKey ($settings.env | default dict) "SSL_CERT_FILE") }}
+      - {name: SSL_CERT_FILE, value: /etc/drkit/keys/authorities.pem}
+      {{- end }}
       {{- range $key, $value := $settings.env }}
       - {name: {{ quote $key }}, value: {{ quote $value }}}
       {{- end }}

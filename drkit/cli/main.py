@@ -35,6 +35,7 @@ from drkit.cli import (
 from drkit.cli.common import exit_codes_help
 from drkit.cli.help_pages import style_commands
 from drkit.common import shutdown
+from drkit.common.certificate_authorities import trust_machine_authorities
 
 app = typer.Typer(
     name="drkit",
@@ -94,5 +95,6 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         # A terminal or pipe that cannot show a character gets a question mark, not a traceback.
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # both are text files
+    trust_machine_authorities()
     shutdown.start_watchdog()
     app()

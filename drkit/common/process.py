@@ -30,6 +30,7 @@ from typing import IO
 from weakref import WeakKeyDictionary
 
 from drkit.common import watchdog
+from drkit.common.certificate_authorities import TRUST_VARIABLES
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import mask, mask_credentials
 from drkit.common.streams import widen_pipe, write_all
@@ -43,7 +44,7 @@ _MAX_LOGGED_ARGUMENT = 250
 _CANCEL_SECONDS = 1.0
 _STOP_SECONDS = 5.0
 
-_INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR")
+_INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", *TRUST_VARIABLES)
 
 _logger = logging.getLogger(__name__)
 _starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKeyDictionary()

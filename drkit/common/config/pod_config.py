@@ -25,6 +25,8 @@ COMPONENT_VARIABLE = "DRKIT_COMPONENT"
 DRILLS_COMPONENT = "drills"
 KEYS_DIRECTORY = Path("keys")
 SETUP_KEY, DATABASES_SIGNING_KEY = "setup.json", "signing_key.databases"
+AUTHORITIES_KEY = "authorities.pem"
+"""The chart names this file in ``SSL_CERT_FILE``. The image's public authorities stay trusted."""
 BUNDLE_KEY = "escrow.age"
 UPDATE_HINT = "update drkit in the cluster: drkit init, then helm upgrade"
 

@@ -12,6 +12,7 @@ import signal
 import sys
 
 from drkit.common import redaction
+from drkit.common.certificate_authorities import trust_machine_authorities
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.common.waiting import poll
@@ -77,4 +78,5 @@ def _try_revert(note: RevertNote, access: PowerControlSpec) -> bool:
 
 
 if __name__ == "__main__":
+    trust_machine_authorities()
     sys.exit(main())

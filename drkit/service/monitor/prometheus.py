@@ -13,6 +13,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from drkit.common import state
+from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.config.job_sections import validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.service.monitor.cluster_status import ClusterStatus
@@ -96,7 +97,7 @@ def push_metrics(status: ClusterStatus, url: str) -> None:
         address = urlsplit(url)
         raise DeliveryFailed(
             f"the Pushgateway {address.scheme}://{address.netloc} did not accept the metrics: {error}",
-            "check that the Pushgateway is running and reachable from this machine",
+            certificate_hint(error) or "check that the Pushgateway is running and reachable from this machine",
         ) from error
 
 

@@ -15,9 +15,11 @@ from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.cluster.nodes.inventory import cluster_machines, etcd_machines, ssh_address
 from drkit.cluster.views.node_view import NodeView
 from drkit.common import host_keys
+from drkit.common.certificate_authorities import private_authorities
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
 from drkit.common.config.pod_config import (
+    AUTHORITIES_KEY,
     BUNDLE_KEY,
     DATABASES_SIGNING_KEY,
     SETUP_KEY,
@@ -110,6 +112,7 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
         groups["copies"][BUNDLE_KEY] = read_exported_bundle(config, file)
     trusted = "".join(f"{key}\n" for key in sorted(signing.load_verifier(config).keys))
     groups["setup"] = {SETUP_KEY: _as_json(setup), f"{SIGNING_KEY}.pub": trusted.encode()}
+    groups["setup"][AUTHORITIES_KEY] = private_authorities()
     if signer.public.encode() not in delegated:
         delegated = signer.delegate(database_kinds()).encode()
     groups["databases"][DATABASES_SIGNING_KEY] = delegated

@@ -12,6 +12,7 @@ import hcloud
 import requests
 
 from drkit.common import progress
+from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
@@ -268,7 +269,7 @@ def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bo
         ) from error
     except (requests.RequestException, OSError) as error:
         raise PreflightFailed(
-            f"{section}: Hetzner's API at {project.cloud_endpoint()} does not answer: {error}"
+            f"{section}: Hetzner's API at {project.cloud_endpoint()} does not answer: {error}", certificate_hint(error)
         ) from error
     except (KeyError, TypeError, AttributeError) as error:
         raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error

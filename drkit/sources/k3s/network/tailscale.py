@@ -19,6 +19,7 @@ import urllib3
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s.file_archive import NodeFile
@@ -140,4 +141,4 @@ def _request(method: str, path: str, **options: Any) -> tuple[int, dict[str, Any
             response = pool.request(method, f"{API_URL}/{path}", **options)
         return response.status, fields.mapping(response.json()) if response.status == HTTPStatus.OK else {}
     except (urllib3.exceptions.HTTPError, ValueError) as error:
-        raise KeyNotChecked(f"Tailscale does not answer: {error}") from error
+        raise KeyNotChecked(f"Tailscale does not answer: {certificate_hint(error) or error}") from error
