@@ -161,7 +161,35 @@ def test_common_errors_that_quote_only_names_stay_complete(message: str) -> None
     ],
 )
 def test_output_of_a_command_keeps_common_causes(template: str, cause: str) -> None:
-    assert public_command_output(f"{template.format(cause)} {VALUE}").startswith(f"its output: {cause}, <hidden> (")
+    shown = public_command_output(f"{template.format(cause)} {VALUE}")
+    assert cause in shown
+    assert VALUE not in shown
+
+
+@pytest.mark.parametrize(
+    ("output", "reason"),
+    [
+        ("ERROR 1062 (23000) at line 3: Duplicate entry 'a' {} table '{}' for key 'k'", "Duplicate entry <hidden>"),
+        ("ERROR 1366 (22007): Incorrect integer value: 'a\n{}' for column `a`", "Incorrect integer value: <hidden>"),
+        ("ERROR 1644 (HY000) at line 1: no credit for {}", "ERROR 1644"),
+        ("mysqldump: Couldn't execute 'SELECT '{}'': Query execution was interrupted (1317)", "was interrupted"),
+        ("mariadb-dump: Error 1194: Table 'posts' is marked as crashed at row: 2\n{}", "'posts' is marked as crashed"),
+        ("pg_dump: error: connection failed: FATAL:  the database system is starting up\n{}", "is starting up"),
+        ("pg_restore: error: COPY failed: ERROR:  no credit for {}", "<hidden>"),
+        (
+            "2026-01-01T00:00:00.0+0000\tFailed: cannot reach mongodb://a:{}@b (ShutdownInProgress)",
+            "ShutdownInProgress",
+        ),
+        ("2026-01-01T00:00:00.0+0000\tFailed: E11000 dup key: { name: {} }", "dup key: <hidden>"),
+        ("SYNC with master failed: -NOMASTERLINK Can't SYNC while not connected\n{}", "Can't SYNC while not connected"),
+        ("ERR unknown command 'AUTH', with args beginning with: '{}'", "unknown command <hidden>"),
+        ("error: the password {} is wrong", "<hidden>"),
+    ],
+)
+def test_output_of_a_command_keeps_the_servers_reason_but_no_values(output: str, reason: str) -> None:
+    shown = public_command_output(output.replace("{}", "swordfish"))
+    assert reason in shown
+    assert "swordfish" not in shown
 
 
 @pytest.mark.parametrize("route", ["dsn", "pod"])
