@@ -284,4 +284,5 @@ def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.setenv("DRKIT_INSTALL_SERVICE", "0")
+        patch.setenv("DRKIT_RETRY_SECONDS", "0")  # what a test breaks stays broken, unless it tests the retries
         yield

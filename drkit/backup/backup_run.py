@@ -64,7 +64,7 @@ def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Repor
     """
     if request.final:
         confirm("--final disconnects all clients of the databases and leaves the databases read-only")
-    discovery = start_discovery(site.config)
+    discovery = start_discovery(site.config, wait_for_api=True)
     available = discover_sources(discovery)
     sources = _select_scope(site.config, available, request.scope)
     _require_source_vaults(site.config, sources)

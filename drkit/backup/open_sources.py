@@ -81,6 +81,7 @@ class SourceReader:
             raise SourceFailed(
                 f"stopped after {self._config.max_source_gb:g} GB",
                 "if the source really is that large, raise max_source_gb in drkit.yaml",
+                final=True,
             )
         self.watchdog.note_progress(max(0, size - self._size))
         self._size = size
@@ -107,7 +108,8 @@ class SourceReader:
         except SourceFailed:
             raise
         except DrkitError as error:  # any other class would count as a failure of the vault
-            raise SourceFailed(error.message, error.hint, transient=error.transient) from error
+            is_final = error.final or not error.transient  # such as a missing program
+            raise SourceFailed(error.message, error.hint, transient=error.transient, final=is_final) from error
 
 
 @dataclass(frozen=True, kw_only=True)

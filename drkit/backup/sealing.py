@@ -20,7 +20,6 @@ from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
-from drkit.common.streams import MemoryStream
 from drkit.sources.kinds import expected_sources, kind_of
 from drkit.steps.source_kind import Counts
 from drkit.vault.local_state import record_path
@@ -36,7 +35,7 @@ from drkit.vault.points.descriptor import (
 from drkit.vault.points.missing_archives import record_sealed_point, recorded_archives
 from drkit.vault.points.point import Point, regular_points
 from drkit.vault.points.signing import Signer
-from drkit.vault.vault import Archive, Vault, VaultListing
+from drkit.vault.vault import Archive, Vault, VaultListing, store_record
 
 _CountsByPoint = dict[str, dict[str, Counts]]
 _COMPARED_PERIOD = timedelta(days=31)
@@ -201,8 +200,7 @@ def sign_descriptor(descriptor: Descriptor, signer: Signer) -> Seal:
 
 def store_seal(vault: Vault, seal: Seal) -> Archive:
     """Store a signed descriptor, record it locally and return its archive."""
-    with MemoryStream(seal.full_text) as stream:
-        stored = vault.store(str(seal.name), stream, file_name=DESCRIPTOR_FILE, comment=seal.comment)
+    stored = store_record(vault, str(seal.name), seal.full_text, file_name=DESCRIPTOR_FILE, comment=seal.comment)
     prepare_vaults.last_sealed_time(vault, seal.name.cluster).write(seal.created)
     catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)
     return stored.archive

@@ -7,9 +7,8 @@ What happens if a source, such as a database dump, is interrupted:
 
 - Its data is never kept. ``SourceStream.finish`` raises an error unless the data is complete, and both a small source
   and the archive of a large one are accepted only after that call. If drkit itself dies, Borg discards the archive.
-- ``SourceInterrupted`` means that the cause is transient: PostgreSQL restarted or failed over, or tables were locked.
-  The source is read again from its start, after each of ``RETRY_DELAYS``.
-- After any other error, or the last retry, the source's entry has the status ``FAILED``, and the others continue.
+- The source is read again from its start, as often as ``drkit.backup.source_retries`` allows for the error.
+- After the last attempt, the source's entry has the status ``FAILED``, and the others continue.
   That includes a source that makes no progress, and one that does not fit into the vault.
 """
 
@@ -19,10 +18,12 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
+from functools import partial
 from threading import Lock
 from typing import Any
 
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
+from drkit.backup.source_retries import source_backoff
 from drkit.common import process
 from drkit.common.clock import Clock
 from drkit.common.config.model import Config
@@ -31,11 +32,15 @@ from drkit.common.errors import (
     NoRepository,
     PreflightFailed,
     SourceFailed,
-    SourceInterrupted,
     VaultConnectionLost,
     VaultFull,
+    VaultUnreachable,
 )
 from drkit.common.progress import Reporter, Task, unexpected_error
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.text_format import first_lines, join_truncated, shorten
 from drkit.sources.kinds import kind_of
 from drkit.steps.linked_source import TransferredSource
@@ -46,8 +51,6 @@ from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 from drkit.vault.points.missing_archives import recorded_archives
 from drkit.vault.vault import StoredFiles, Vault
 
-RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)
-"""Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
 """The small sources in memory are stored once they reach this size."""
 _MAX_SHOWN, _MAX_WARNINGS = 3, 50
@@ -88,6 +91,9 @@ class VaultWriter:
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
         self._shared_number = 1
+        self._previous_has_failed = False
+        self._maybe_committed: set[str] = set()
+        """The archives whose connection was lost, perhaps only after the commit."""
 
     @property
     def vault_is_full(self) -> bool:
@@ -172,28 +178,36 @@ class VaultWriter:
     def _back_up_with_retries(self, position: int) -> None:
         """Store a large source, keep a small one for later, or record the failure."""
         source, started = self._sources[position], self._clock.now()
+
+        def note(message: str) -> None:
+            self._reporter.note(f"{self._label(source)}: {message}")
+
         try:
-            for delay in RETRY_DELAYS:
-                try:
-                    self._back_up(position)
-                except SourceInterrupted as error:
-                    self._reporter.note(f"{self._label(source)}: {error.message}; retrying")
-                    process.pause(delay)
-                else:
-                    return
-            self._back_up(position)
+            retry(partial(self._back_up, position), partial(self._backoff_for, source), report=note)
+            self._previous_has_failed = False
         except _SOURCE_ERRORS as error:
             if isinstance(error, SourceFailed) and (reason := _reason_to_omit(source)):
                 self._reporter.note(f"{self._label(source)} is left out, because {reason}: {error.message}")
             else:
+                self._previous_has_failed |= source_backoff(error) is not None
                 self._entries[source.name] = self.report_failure(source, error, started)
         except DrkitError as error:
             self._entries[source.name] = self.report_failure(source, self._give_up_vault(error), started)
         except Exception as error:  # noqa: BLE001 - a defect must not keep the other sources from being saved
             self._entries[source.name] = self.report_failure(source, unexpected_error(error), started)
 
+    def _backoff_for(self, source: Source, error: DrkitError) -> Backoff | None:
+        if isinstance(error, SourceFailed) and _reason_to_omit(source):
+            return None
+        return source_backoff(error, follows_failure=self._previous_has_failed)
+
     def _back_up(self, position: int) -> None:
         source = self._sources[position]
+        name = self._own_archive_name(source)
+        if name in self._maybe_committed:
+            self.vault.delete([name])
+            self._maybe_committed.remove(name)
+
         with self._reporter.task(self._label(source)) as task:
             opened = self._opener.open(position)
             if isinstance(opened, LargeSource):
@@ -210,11 +224,14 @@ class VaultWriter:
 
         source, name = large.source, self._own_archive_name(large.source)
         with closing(large.resources):
-            stored = large.stream.watchdog.run_here(
-                lambda: self.vault.store(
-                    name, large.stream, file_name=source.file_name, head=large.head, progress=progress
-                )
+            store = partial(
+                self.vault.store, name, large.stream, file_name=source.file_name, head=large.head, progress=progress
             )
+            try:
+                stored = large.stream.watchdog.run_here(store)
+            except VaultUnreachable:
+                self._maybe_committed.add(name)
+                raise
             self.archives.append(name)
         return self._describe(source, large.stream.details, large.started, self._clock.now()).replace(
             archive=name,
@@ -230,8 +247,9 @@ class VaultWriter:
         if not sources or self.vault_error is not None:
             return
         by_path = {f"{archive_names.slug(small.source.name)}/{small.source.file_name}": small for small in sources}
+        files = {path: small.content for path, small in by_path.items()}
         try:
-            stored = self._store_files_with_retry({path: small.content for path, small in by_path.items()})
+            stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
         except DrkitError as error:
             self._give_up_vault(error)
             return
@@ -247,13 +265,6 @@ class VaultWriter:
                 added=added,
             )
             self._entries[source.name] = source.complete(entry) if isinstance(source, TransferredSource) else entry
-
-    def _store_files_with_retry(self, files: Mapping[str, bytes]) -> StoredFiles:
-        try:
-            return self._store_files(files)
-        except VaultConnectionLost as error:  # one lost connection must not cost many sources
-            self._reporter.note(f"{error.message}; retrying")
-            return self._store_files(files)
 
     def _store_files(self, files: Mapping[str, bytes]) -> StoredFiles:
         name = self._shared_archive_name()

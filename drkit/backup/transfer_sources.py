@@ -10,11 +10,16 @@ from contextlib import contextmanager
 from functools import partial
 
 from drkit.backup.linked_repositories import written_repositories
-from drkit.backup.store_sources import RETRY_DELAYS
+from drkit.backup.source_retries import source_backoff
 from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
 from drkit.common.progress import Reporter
+from drkit.common.retries import (
+    INTERRUPTION,
+    Backoff,
+    retry,
+)
 from drkit.common.waiting import poll
 from drkit.common.watchdog import Watchdog
 from drkit.steps.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
@@ -87,19 +92,27 @@ class Transfers:
                 )
 
     def _transfer_with_retries(self, source: Source, vault: str, repository: str) -> Transfer:
-        delays = None
-        while True:
+        was_interrupted = False
+        stable_attempts = 0
+
+        def attempt() -> Transfer:
+            nonlocal was_interrupted, stable_attempts
             started = self._clock.monotonic()
             try:
                 return self._transfer(source, vault, repository)
-            except DrkitError as error:
-                was_cut_off = isinstance(error, SourceInterrupted | VaultConnectionLost)
-                if was_cut_off and (delays is None or self._clock.monotonic() - started > _STABLE_SECONDS):
-                    delays = iter(RETRY_DELAYS)
-                if not (error.transient and delays and (delay := next(delays, None)) is not None):
-                    raise
-                process.pause(delay)
-                self._reporter.note(f"{source.name}: {error.message}; continuing")
+            except (SourceInterrupted, VaultConnectionLost):
+                was_interrupted = True
+                if self._clock.monotonic() - started > _STABLE_SECONDS:
+                    stable_attempts += 1
+                raise
+
+        def backoff_for(error: DrkitError) -> Backoff | None:
+            return INTERRUPTION if was_interrupted and error.transient else source_backoff(error)
+
+        def note(message: str) -> None:
+            self._reporter.note(f"{source.name}: {message}")
+
+        return retry(attempt, backoff_for, report=note, progress=lambda: stable_attempts)
 
     def _transfer(self, source: Source, vault: str, name: str) -> Transfer:
         assert isinstance(source, LinkedSource)  # noqa: S101 - start_transfers selects them

@@ -33,7 +33,6 @@ from drkit.common.errors import (
 )
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
-from drkit.common.streams import MemoryStream
 from drkit.common.values import to_document
 from drkit.sources.kinds import kind_of
 from drkit.steps.continuous_archive import ContinuousArchive
@@ -57,7 +56,7 @@ from drkit.vault.points.missing_archives import find_missing_archives, read_all_
 from drkit.vault.points.point import Point
 from drkit.vault.points.selection import RecoverySet, SelectedSource
 from drkit.vault.site import Site
-from drkit.vault.vault import unconfigured_vault_error
+from drkit.vault.vault import store_record, unconfigured_vault_error
 
 _PARALLEL_READS = 3
 """Starting Borg takes longer than reading most archives."""
@@ -438,10 +437,9 @@ class VerifyRun:
         report = json.dumps({**to_document(record), "checked": [item.subject for item in self.findings.items]})
         for vault in vaults:
             try:
-                with MemoryStream(report.encode()) as stream:
-                    stored = self._vaults[vault].store(
-                        str(name), stream, file_name="verification.json", comment=comment
-                    )
+                stored = store_record(
+                    self._vaults[vault], str(name), report.encode(), file_name="verification.json", comment=comment
+                )
                 cache_comment(self._vaults[vault], stored.archive, comment)
             except DrkitError as error:
                 self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")

@@ -35,20 +35,27 @@ class DrkitError(Exception):
         message: what failed and why, in one sentence.
         hint: what the user should do next, unless the message makes that obvious.
         transient: marks this instance as transient even if its class is not.
+        final: likewise marks this instance as final.
     """
 
     exit_code: ClassVar[int] = 1
     transient: bool = False
     """Whether a retry may succeed, as after a network outage."""
+    final: bool = False
+    """Whether trying again within seconds is known to be useless or harmful, as after a rejected login."""
+    retry_after: float | None = None
+    """The seconds that the server has asked its client to wait."""
     unreadable: object = None
     """The ``SourceEntry`` that could not be read, if that is the cause: another copy can help."""
 
-    def __init__(self, message: str, hint: str = "", *, transient: bool = False) -> None:
+    def __init__(self, message: str, hint: str = "", *, transient: bool = False, final: bool = False) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         if transient:
             self.transient = True
+        if final:
+            self.final = True
 
     def replace_message(self, message: str) -> None:
         """Change the message, also for tracebacks."""
@@ -80,6 +87,8 @@ class SourceInterrupted(SourceFailed):
 
 class Stalled(SourceFailed):
     """The work on one source made no progress, and was canceled."""
+
+    final = True
 
 
 class BackupFailed(DrkitError):

@@ -8,8 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from drkit.cluster.views.node_view import NodeView
-from drkit.common import shutdown
+from drkit.common import process, shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.waiting import poll
 from drkit.drill.cluster_health import health_subject
 from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
@@ -241,21 +245,21 @@ class FaultInjector:
         """Revert unconditionally, since a fault can take effect without being acknowledged."""
         with suppress(ProberFailed):
             self._record_phase(number, REVERTING)
-        for retries_left in reversed(range(_REVERT_ATTEMPTS)):
-            try:
-                message = fault.revert()
-            except DrkitError as error:
-                if retries_left:
-                    time.sleep(_RETRY_SECONDS)
-                else:
-                    self._revert_errors.append(error)
-            else:
-                self._reverted[number].set()
-                if retries_left < _REVERT_ATTEMPTS - 1 and message == NOTHING_TO_REVERT:
-                    message = _REVERTED_EARLIER
-                with suppress(ProberFailed):
-                    self._record_phase(number, REVERTED, message)
-                return
+
+        failures: list[str] = []
+        backoff = Backoff(attempts=_REVERT_ATTEMPTS, first_pause=_RETRY_SECONDS, longest_pause=_RETRY_SECONDS)
+        try:
+            with process.cleaning_up():
+                message = retry(fault.revert, lambda _: backoff, report=failures.append)
+        except DrkitError as error:
+            self._revert_errors.append(error)
+            return
+
+        self._reverted[number].set()
+        if failures and message == NOTHING_TO_REVERT:
+            message = _REVERTED_EARLIER
+        with suppress(ProberFailed):
+            self._record_phase(number, REVERTED, message)
 
     def _record_phase(self, number: int, phase: str, message: str = "") -> None:
         try:

@@ -130,14 +130,22 @@ def format_result(report: RestoreReport) -> str:
 
 
 def _format_origins(report: RestoreReport) -> Iterator[str]:
-    """Yield the time of the data from each vault."""
+    """Yield the time of the data from each vault and copy."""
     times: dict[str, set[str]] = {}
     for source in report.sources:
-        if (time := point_time(source.point)) and (vault := report.copies.get(source.source)):
-            times.setdefault("the WAL" if vault == RECOVERED else f"vault {vault}", set()).add(format_timestamp(time))
+        if (time := point_time(source.point)) and source.source in report.copies:
+            times.setdefault(_origin_of(report, source.source), set()).add(format_timestamp(time))
     periods = {origin: " to ".join(sorted({min(texts), max(texts)})) for origin, texts in times.items()}
     for period in dict.fromkeys(periods.values()):
         yield f"state of {period} from {' and '.join(origin for origin in periods if periods[origin] == period)}"
+
+
+def _origin_of(report: RestoreReport, source: str) -> str:
+    if source in report.locked_copies:
+        return f"copy {report.locked_copies[source]}"
+
+    vault = report.copies[source]
+    return "the WAL" if vault == RECOVERED else f"vault {vault}"
 
 
 def _format_comparison(report: RestoreReport) -> str:

@@ -78,6 +78,8 @@ class RestoreReport(Value):
     sources: tuple[PlannedSource, ...]
     copies: dict[str, str] = {}
     """The vault from which each source was read."""
+    locked_copies: dict[str, str] = {}
+    """The locked copy that was read in place of that vault, if any."""
     partial: tuple[UnrestoredItem, ...]
     differing_objects: int
     unverified: tuple[str, ...]
@@ -160,6 +162,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         request=plan.request,
         sources=plan.sources,
         copies=history.copies,
+        locked_copies=history.locked_copies,
         partial=tuple(item for items in unrestored.values() for item in items),
         differing_objects=sum(result.differing_objects for result in results.values()),
         unverified=(*plan.skipped, *unverified),

@@ -10,11 +10,16 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, Stalled
 from drkit.common.progress import NullTask
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.waiting import poll
 from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
@@ -22,11 +27,12 @@ from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.step_results import StepResult
+from drkit.vault.copies.copied_vault import used_copies
 
 MAX_PARALLEL_STEPS = 16
 """More than the number of cores, because most steps wait for another machine."""
-RETRY_DELAYS = (2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
-"""Seconds to wait after each transient error. The total exceeds the boot time of a server."""
+STEP_BACKOFF = Backoff(attempts=7, first_pause=2.0, longest_pause=64.0)
+"""The pauses add up to more than the boot time of a server."""
 _POLL_SECONDS = 1.0
 """The interval of checks for a signal whose exception was lost."""
 
@@ -68,7 +74,7 @@ class PlanExecutor:
         self._context, self._record, self._diagnose = context, record, diagnose
         self._failed = threading.Event()
         self._lock = threading.Lock()
-        self._recorded_copies: dict[str, str] = {}
+        self._recorded_copies = CopiesEntry(copies={})
         self._unrecorded_warnings: list[str] = []
 
     def preflight(self) -> None:
@@ -160,18 +166,20 @@ class PlanExecutor:
             raise
 
     def _run_with_retries(self, call: StepCall) -> StepResult:
-        step = call.step
-        for seconds in RETRY_DELAYS:
-            try:
-                return self._run_once(call)
-            except DrkitError as error:
-                if not error.transient or process.is_stopping() or self._failed.is_set():
-                    raise
-                message = f"{error.message}; trying again in {seconds:.0f} s"
-                self._context.reporter.warn(f"{step.id}: {message}")
-                if poll(self._failed.is_set, seconds=seconds):
-                    raise
-        return self._run_once(call)
+        failures: list[DrkitError] = []
+
+        def backoff_for(error: DrkitError) -> Backoff | None:
+            failures.append(error)
+            return STEP_BACKOFF if error.transient and not self._failed.is_set() else None
+
+        def warn(message: str) -> None:
+            self._context.reporter.warn(f"{call.step.id}: {message}")
+
+        def pause_unless_another_step_fails(seconds: float) -> None:
+            if poll(self._failed.is_set, seconds=seconds):
+                raise failures[-1]
+
+        return retry(partial(self._run_once, call), backoff_for, report=warn, pause=pause_unless_another_step_fails)
 
     def _run_once(self, call: StepCall) -> StepResult:
         with self._context.reporter.task(call.step.id) as call.task, self._diagnose(call):
@@ -181,15 +189,26 @@ class PlanExecutor:
         with self._lock:
             while self._unrecorded_warnings:
                 call.warn(self._unrecorded_warnings.pop(0))
-            in_use = {name: entry.vault for name, entry in self._context.sources.items()}
-            if in_use != self._recorded_copies:
-                self._record(CopiesEntry(copies=in_use))
-                self._recorded_copies = in_use
+        self._record_copies()
         call.unrestored.clear()
         try:
-            return run_with_deadline(call)
+            result = run_with_deadline(call)
         finally:
             call.is_retry = True  # the next run has to clean up after this one
+
+        self._record_copies()  # a damaged archive shows only when it is read
+        return result
+
+    def _record_copies(self) -> None:
+        sources = self._context.sources
+        with self._lock:
+            in_use = CopiesEntry(
+                copies={name: entry.vault for name, entry in sources.items()},
+                locked_copies=used_copies(self._context.vaults, sources.values()),
+            )
+            if in_use != self._recorded_copies:
+                self._record(in_use)
+                self._recorded_copies = in_use
 
     def _warn_of_fallback(self, message: str) -> None:
         self._context.reporter.warn(message)

@@ -60,6 +60,8 @@ class CopiesEntry(Value):
 
     entry: Literal["copies"] = "copies"
     copies: dict[str, str]
+    locked_copies: dict[str, str] = {}
+    """The locked copy that has stood in for that vault, if any."""
 
 
 RestoreEntry = Annotated[
@@ -101,6 +103,10 @@ class RestoreHistory:
     @property
     def copies(self) -> dict[str, str]:
         return next((entry.copies for entry in reversed(self.entries_of(CopiesEntry))), {})
+
+    @property
+    def locked_copies(self) -> dict[str, str]:
+        return {name: copy for entry in self.entries_of(CopiesEntry) for name, copy in entry.locked_copies.items()}
 
 
 def open_journal(target: str, restore_id: str) -> Journal[RestoreEntry]:

@@ -144,6 +144,7 @@ class UnavailableSource:
         return self.name.partition("/")[0]
 
     def open(self) -> AbstractContextManager[SourceStream]:
+        self.error.final = True  # another attempt would only repeat this error
         raise self.error
 
 
@@ -158,4 +159,4 @@ def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
         raise SourceFailed(shorten(str(error))) from error
     except Exception as error:
         defect = unexpected_error(error)
-        raise SourceFailed(shorten(defect.message), defect.hint) from error
+        raise SourceFailed(shorten(defect.message), defect.hint, final=True) from error

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.node import Node
 from drkit.common.config.model import Config
-from drkit.common.errors import ConfigurationError
+from drkit.common.errors import ConfigurationError, SourceFailed
+from drkit.common.retries import (
+    RESTART_SECONDS,
+    outage,
+    retry,
+    while_unreachable,
+)
 
 
 @dataclass(frozen=True)
@@ -30,8 +38,8 @@ class DiscoveryCall:
         return self.api
 
 
-def start_discovery(config: Config) -> DiscoveryCall:
-    """Connect to the configured cluster, and list its nodes."""
+def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryCall:
+    """Connect to the configured cluster, and list its nodes. ``wait_for_api`` bridges a restart of the API server."""
     cluster = config.cluster
     if not cluster.is_configured:
         return DiscoveryCall(config)
@@ -39,6 +47,10 @@ def start_discovery(config: Config) -> DiscoveryCall:
     from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
 
     api = connect_cluster(cluster)
+    if api is not None and wait_for_api and outage(RESTART_SECONDS).seconds:
+        with suppress(SourceFailed):  # each source that needs the API reports that
+            retry(partial(api.get, "/version"), while_unreachable(RESTART_SECONDS))
+
     machines = inventory.cluster_machines(cluster, api)
     nodes = tuple(inventory.connect_machine(cluster, machine) for machine in machines)
     servers = tuple(node for node, machine in zip(nodes, machines, strict=True) if machine.is_server)

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
@@ -25,11 +25,16 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import VaultConfig
 from drkit.common.config.volume_section import volume_repositories_url
 from drkit.common.redaction import register_secret
+from drkit.common.retries import (
+    Backoff,
+    retry,
+    while_unreachable,
+)
 from drkit.common.streams import new_memory_file
 from drkit.vault import borg_command, borg_locks, gate, guard
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
-from drkit.vault.borg_extract import Extraction
+from drkit.vault.borg_extract import Extraction, ResumableRead
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, record_size, repository_id_file
 from drkit.vault.ssh_multiplexer import shared_connection
 from drkit.vault.vault import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
@@ -40,6 +45,9 @@ _Writer = TypeVar("_Writer", bound=ArchiveProcess)
 BORG = (sys.executable, "-P", guard.__file__, "borg")
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
+_OUTAGE_SECONDS = 15.0
+"""Short, because a restore may have another vault or a copy to turn to."""
+_T = TypeVar("_T")
 _LONG_SECONDS = 24 * 3600.0
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
@@ -109,6 +117,8 @@ class BorgVault:
 
     def __init__(self, name: str, repository: borg_command.Repository, passphrase: str) -> None:
         self.name = name
+        self.outage_seconds = _OUTAGE_SECONDS
+        """How long a call is retried. It is 0 after a failure, so that a dead vault delays a command only once."""
         self.repository = repository
         self.identity = borg_command.vault_identity(repository.url)
         self.passphrase = passphrase
@@ -121,7 +131,8 @@ class BorgVault:
         self._ssh = shared_connection(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._creations: dict[str, ArchiveCreation] = {}
         self._imports: dict[str, ArchiveImport] = {}
-        self._prefetched: dict[tuple[str, str], Extraction] = {}
+        self._prefetched: dict[tuple[str, str], ResumableRead] = {}
+        self._writers = borg_locks.WriterSignal(self.paths.cache)
 
     @property
     def _label(self) -> str:
@@ -144,6 +155,7 @@ class BorgVault:
         register_secret(passphrase)
         vault = BorgVault(self.name, replace(self.repository, url=url, key_file=None), passphrase)
         vault.paths = replace(vault.paths, id_file=None)
+        vault.outage_seconds = self.outage_seconds
         return vault
 
     def ssh_command(self) -> str:
@@ -243,7 +255,8 @@ class BorgVault:
     @contextmanager
     def _writing(self, writer: ArchiveProcess) -> Iterator[None]:
         try:
-            yield
+            with self._writers.raised():
+                yield
         except errors.VaultConnectionLost as stall:
             raise errors.VaultConnectionLost(f"{self._label} {stall.message}") from stall
         finally:
@@ -286,7 +299,7 @@ class BorgVault:
 
     def prefetch(self, name: str, path: str = "") -> None:
         if (name, path) not in self._prefetched:
-            self._prefetched[name, path] = self._start_extraction(name, path)
+            self._prefetched[name, path] = self._start_read(name, path)
 
     def drop_prepared(self) -> None:
         for started in (self._creations, self._imports, self._prefetched):
@@ -296,8 +309,26 @@ class BorgVault:
     @contextmanager
     def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
         prefetched = self._prefetched.pop((name, path), None)
-        with closing(prefetched or self._start_extraction(name, path)) as extraction:
-            yield extraction
+        with closing(prefetched or self._start_read(name, path)) as reader:
+            yield reader
+
+    def _start_read(self, name: str, path: str) -> ResumableRead:
+        start = partial(self._start_extraction, name, path)
+        return ResumableRead(start, self._writers, lock_wait=self.repository.lock_wait, policy=self._backoff_for)
+
+    def _backoff_for(self, error: errors.DrkitError) -> Backoff | None:
+        return while_unreachable(self.outage_seconds)(error) if self.outage_seconds else None
+
+    def _retry(self, call: Callable[[], _T]) -> _T:
+        try:
+            result = retry(call, self._backoff_for)
+        except errors.VaultUnreachable as error:
+            if error.transient:
+                self.outage_seconds = 0
+            raise
+
+        self.outage_seconds = _OUTAGE_SECONDS
+        return result
 
     def _start_extraction(self, name: str, path: str) -> Extraction:
         borg, stderr = self._start(borg_command.extract(self.repository, name, path))
@@ -307,7 +338,7 @@ class BorgVault:
         for start in range(0, len(names), borg_command.MAX_ARCHIVES_PER_CALL):
             batch = names[start : start + borg_command.MAX_ARCHIVES_PER_CALL]
             try:
-                self._call(borg_command.delete(self.repository, batch))
+                self._write(borg_command.delete(self.repository, batch))
             except errors.DrkitError as error:
                 if type(error) not in _MAYBE_NOT_FOUND:
                     raise
@@ -316,16 +347,20 @@ class BorgVault:
                 if len(remaining) == len(batch):
                     raise
                 if remaining:
-                    self._call(borg_command.delete(self.repository, remaining))
+                    self._write(borg_command.delete(self.repository, remaining))
 
     def compact(self) -> None:
-        self._call(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
+        self._write(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
 
     def check(self) -> None:
         """Run ``borg check``. Any failure without a more specific cause counts as damage."""
+        self._retry(self._check_once)
+
+    def _check_once(self) -> None:
         borg, stderr = self._start(borg_command.check(self.repository))
         try:
-            borg.wait(_LONG_SECONDS)
+            with self._writers.raised():  # the check needs the exclusive lock too
+                borg.wait(_LONG_SECONDS)
         finally:
             process.stop(borg)
         if borg.returncode != 0:
@@ -367,7 +402,7 @@ class BorgVault:
         pipe = _secret_pipe(f"{self.passphrase}\n{new}\n")
         try:
             passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
-            with self._environment() as (env, fds):
+            with self._writers.raised(), self._environment() as (env, fds):
                 self._run(borg_command.change_passphrase(self.repository), {**env, **passcommand}, fds, _SHORT_SECONDS)
         finally:
             os.close(pipe)
@@ -399,8 +434,16 @@ class BorgVault:
 
     def _call(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> bytes:
         """Run Borg and return its output, or raise the ``DrkitError`` that matches its failure."""
-        with self._environment() as (env, fds):
-            return self._run(arguments, env, fds, deadline)
+
+        def call_once() -> bytes:
+            with self._environment() as (env, fds):
+                return self._run(arguments, env, fds, deadline)
+
+        return self._retry(call_once)
+
+    def _write(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> None:
+        with self._writers.raised():
+            self._call(arguments, deadline)
 
     def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
@@ -408,7 +451,9 @@ class BorgVault:
             with watchdog.own_deadline():
                 result = process.run([*BORG, *arguments], name="borg", deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
-            raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
+            raise errors.VaultUnreachable(
+                f"{self._label}: {error}", "check the network, then: drkit check", final=True
+            ) from error
         if not borg_command.succeeded(result.status):
             raise self.error_for(result.status, result.stderr)
         return result.stdout

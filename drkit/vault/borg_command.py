@@ -11,7 +11,7 @@ import json
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from drkit.common import errors, host_keys
@@ -267,6 +267,7 @@ class _Rule:
     hint: str
     statuses: frozenset[int] = frozenset()
     patterns: tuple[str, ...] = ()
+    final: bool = field(default=False, kw_only=True)
 
     def applies(self, status: int, text: str) -> bool:
         return status in self.statuses or any(re.search(pattern, text) for pattern in self.patterns)
@@ -329,6 +330,7 @@ _RULES = (
         "refused the login",
         "check the vault's ssh.key and the server's authorized_keys",
         patterns=(r"Permission denied \(", "Too many authentication failures"),
+        final=True,  # servers block an address after several failed logins
     ),
     _Rule(
         errors.VaultUnreachable,
@@ -350,6 +352,7 @@ _RULES = (
         "is outside the paths that the SSH key may use",
         "compare the key's line in the server's authorized_keys with the one that drkit init has written",
         frozenset({83}),
+        final=True,
     ),
     _Rule(
         errors.VaultConnectionLost,
@@ -453,5 +456,5 @@ def translate_error(
     for rule in _RULES:
         if rule.applies(status, log):
             message = f"vault {vault} ({url}) {rule.message}\n{last_lines}".rstrip()
-            return rule.error(message, rule.hint.format(vault=vault))
+            return rule.error(message, rule.hint.format(vault=vault), final=rule.final)
     return errors.DrkitError(f"vault {vault} ({url}): borg exited with status {status}\n{last_lines}")

@@ -1,14 +1,27 @@
-"""One ``borg extract`` process, read as a stream."""
+"""Reading an archive as a stream, with ``borg extract``.
+
+Borg keeps writers out of a repository until all of its output was consumed. So a read whose consumer stands still gives
+way to a writer: its Borg is stopped, and another one continues later. A lost connection is bridged in the same way.
+"""
 
 from __future__ import annotations
 
+import math
 import subprocess
+import threading
+import time
 from collections.abc import Callable
 
 from drkit.common import errors, process, watchdog
+from drkit.common.retries import Policy, retry
 from drkit.common.streams import ReadAhead
+from drkit.common.waiting import poll
 from drkit.vault import borg_command
+from drkit.vault.borg_locks import WriterSignal
 from drkit.vault.vault import STALL_SECONDS
+
+_POLL_SECONDS = 0.2
+_SKIPPED_BLOCK_BYTES = 256 * 1024
 
 
 class Extraction:
@@ -46,6 +59,10 @@ class Extraction:
             self._require_success()
         return block
 
+    @property
+    def is_running(self) -> bool:
+        return self._borg.poll() is None
+
     def close(self) -> None:
         self._output.close()
         process.stop(self._borg)
@@ -59,3 +76,86 @@ class Extraction:
             # A missing segment file or an I/O error has no status of its own.
             raise errors.VerificationFailed(error.message, borg_command.DAMAGE_HINT) from error
         raise error
+
+
+class ResumableRead:
+    """A ``VaultReader`` that outlasts its Borg processes. It starts at once, and the caller must ``close`` it.
+
+    Borg cannot start in the middle of a file, so what was already delivered is read again and dropped.
+
+    Args:
+        start: starts Borg at the beginning of the file.
+        lock_wait: seconds after which a waiting writer fails.
+        policy: the errors after which the read continues.
+    """
+
+    def __init__(
+        self, start: Callable[[], Extraction], writers: WriterSignal, *, lock_wait: float, policy: Policy
+    ) -> None:
+        self._start = start
+        self._writers = writers
+        self._lock_wait = lock_wait
+        self._policy = policy
+
+        self._extraction: Extraction | None = start()
+        self._delivered = 0
+        self._idle_since = time.monotonic()
+        self._in_use = threading.Lock()
+        self._closed = threading.Event()
+        threading.Thread(target=self._give_way_to_writers, name="idle read", daemon=True).start()
+
+    def read(self, size: int) -> bytes:
+        with self._in_use:
+            block = retry(lambda: self._read_once(size), self._policy)
+            self._delivered += len(block)
+            self._idle_since = time.monotonic()
+            return block
+
+    def close(self) -> None:
+        self._closed.set()
+        self._stop_borg()
+
+    def _read_once(self, size: int) -> bytes:
+        try:
+            extraction = self._extraction or self._resume()
+            return extraction.read(size)
+        except errors.DrkitError:
+            self._stop_borg()
+            raise
+
+    def _resume(self) -> Extraction:
+        # The writer has deadlines of its own.
+        poll(lambda: not self._writers.is_raised(), seconds=math.inf, interval=_POLL_SECONDS)
+        if self._closed.is_set():
+            raise errors.DrkitError("the archive was closed while it was being read")
+
+        extraction = self._start()
+        self._extraction = extraction
+
+        remaining = self._delivered
+        while remaining:
+            skipped = extraction.read(min(remaining, _SKIPPED_BLOCK_BYTES))
+            if not skipped:
+                raise errors.VerificationFailed("an archive has shrunk while it was read", borg_command.DAMAGE_HINT)
+            remaining -= len(skipped)
+        return extraction
+
+    def _give_way_to_writers(self) -> None:
+        while not self._closed.wait(_POLL_SECONDS):
+            with self._in_use:
+                if self._holds_lock_in_vain() and self._writers.is_raised():
+                    self._stop_borg()
+
+    def _holds_lock_in_vain(self) -> bool:
+        extraction = self._extraction
+        if extraction is None or not extraction.is_running:
+            return False
+
+        # Resuming costs as much as was delivered, so a short pause of the consumer is no reason for it.
+        tolerated = self._lock_wait / 4 if self._delivered else 0.0
+        return time.monotonic() - self._idle_since >= tolerated
+
+    def _stop_borg(self) -> None:
+        if extraction := self._extraction:
+            extraction.close()
+            self._extraction = None

@@ -1,4 +1,4 @@
-"""Remove the locks that a killed Borg left on this machine.
+"""Remove the locks that a killed Borg left on this machine, and let readers see that a writer needs their lock.
 
 Borg names a lock after its host and process id, which prove nothing among containers. It keeps a dead lock with another
 host name forever, and breaks a live lock of another PID namespace. So each container gets a host id of its own, and
@@ -59,6 +59,29 @@ def ownership_locks(cache_directory: Path, url: str) -> Iterator[list[int]]:
             fcntl.flock(repository, fcntl.LOCK_SH if host_environment() else fcntl.LOCK_UN)
             handles.append(repository)
         yield handles
+
+
+class WriterSignal:
+    """Shows to all drkit processes of this machine that one of them is writing to a repository, or waits to do so."""
+
+    def __init__(self, cache_directory: Path) -> None:
+        self._path = cache_directory / "writers.lock"
+
+    @contextmanager
+    def raised(self) -> Iterator[None]:
+        """Announce a write for the duration of the block."""
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with self._path.open("a+b") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            yield
+
+    def is_raised(self) -> bool:
+        """Return whether any write is announced."""
+        try:
+            with self._path.open("r+b") as file:
+                return not state.try_lock(file.fileno())
+        except FileNotFoundError:
+            return False
 
 
 def _remove_locks(directory: Path, *, host_prefix: str) -> None:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Never, Protocol, TypeVar
 
 from drkit.common.errors import ConfigurationError
+from drkit.common.retries import (
+    RESTART_SECONDS,
+    retry,
+    while_unreachable,
+)
+from drkit.common.streams import MemoryStream
 
 V = TypeVar("V")
 
@@ -126,7 +133,7 @@ class Vault(Protocol):
         ...
 
     def prefetch(self, name: str, path: str = "") -> None:
-        """Start reading for the next ``open`` of this file, which reports any error. Until then, writers must wait."""
+        """Start reading for the next ``open`` of this file, which reports any error. It delays no writer."""
         ...
 
     def drop_prepared(self) -> None:
@@ -174,6 +181,19 @@ class Vault(Protocol):
             VerificationFailed: the repository is damaged.
         """
         ...
+
+
+def store_record(vault: Vault, name: str, content: bytes, *, file_name: str, comment: str) -> StoredArchive:
+    """Store a small archive under a new name, and try again while the vault is unreachable."""
+    attempts = itertools.count(1)
+
+    def store() -> StoredArchive:
+        if next(attempts) > 1:
+            vault.delete([name])  # the connection may have been lost after the commit
+        with MemoryStream(content) as stream:
+            return vault.store(name, stream, file_name=file_name, comment=comment)
+
+    return retry(store, while_unreachable(RESTART_SECONDS))
 
 
 class ConfiguredVaults(dict[str, V]):

@@ -99,7 +99,9 @@ def test_the_guide_then_a_restore_without_the_vault(
 
     shutil.rmtree(site.vault)
     bucket.destroy()
-    assert "drkit reads from copy offsite" in site.run("restore", "--to", "spare").err
+    restored = site.run("restore", "--to", "spare")
+    assert "drkit reads from copy offsite" in restored.err
+    assert "from copy offsite and vault databases;" in restored.out
     assert purchases(site, target) == 2000
 
 
@@ -199,6 +201,13 @@ def copied(site: Site, small_database: str, absent_database: Callable[..., str],
     site.run("keys", "export")
     site.run("copy")
     return point, target
+
+
+@pytest.mark.slow
+def test_a_restore_from_the_copy_names_the_copy(site: Site, copied: tuple[str, str]) -> None:
+    _, target = copied
+    assert "from copy offsite;" in site.run("restore", "--to", "spare", "--from-vault", "offsite").out
+    assert purchases(site, target) == 2000
 
 
 @pytest.mark.hours

@@ -116,12 +116,13 @@ def test_dump_is_repeated_after_its_server_restarted(
     site.run("verify", "--deep")
 
 
-def test_wrong_port_fails_without_retries(site: Site, small_database: str) -> None:
+def test_wrong_port_is_reported_after_the_retries(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     (site.path / "from-0.dsn").write_text(replace(site.postgres, port=free_port()).address(small_database))
+    site.environment["DRKIT_RETRY_SECONDS"] = "1"
     result = site.run("backup", expect=3)
-    assert "Connection refused" in result.err
-    assert "retrying" not in result.err
+    assert "Connection refused" in result.err.rpartition("retrying")[2]
+    assert "retrying in 1 s" in result.err
 
 
 def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str]) -> None:

@@ -166,7 +166,7 @@ def test_restore_retries_after_a_lost_connection(
         proxy.heal()
         result = finish(restore_process)
     assert result.status == 0, result
-    assert "trying again" in result.err
+    assert proxy.cuts > 0
     assert result.json()["verified"] is True
 
 

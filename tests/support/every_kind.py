@@ -37,7 +37,7 @@ from tests.support.volume_site import NODES, Cluster
 KIND_NAMES = (*KINDS, Notes.name)
 NEIGHBOR = "notes/neighbor"
 """A source that is backed up after all others."""
-_IMAGE = "registry.example/shop:1"
+IMAGE = "registry.example/shop:1"
 _SYSTEMCTL = """#!/bin/sh
 case $* in *MainPID*etcd.service) ;; *) exit ;; esac
 etcd 5 >/dev/null 2>&1 &
@@ -45,7 +45,7 @@ until [ "$(cat /proc/$!/comm)" = etcd ]; do :; done
 echo $!
 """
 """Starts the process that stands in for etcd: only the same user namespace may inspect it."""
-_SERVER = "/var/lib/rancher/k3s/server"
+SERVER = "/var/lib/rancher/k3s/server"
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,7 @@ class EveryKind:
 
     def __init__(self, directory: Path, pod: CommandPod, postgres: LabPostgres, live: str, spare: str) -> None:
         self.directory, self.pod = directory, pod
+        self.live_database = postgres.dsn(live)
         self.neighbor = directory / NEIGHBOR
         self.neighbor.parent.mkdir()
         cluster = Cluster(pod.memory, directory)
@@ -92,12 +93,13 @@ class EveryKind:
         self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
         self.site = self._create_site(postgres.address(live), postgres.address(spare))
         node = create_node(directory)
+        self.node = node
         self.discovery = DiscoveryCall(self.site.config, cast("Any", pod), (node,), (node,), (node,))
         blobs = ImageBlobs()
         image = blobs.add_image({"shop": b"program"})
-        write_containerd(node.path("/srv/bin"), blobs, {_IMAGE: image})
+        write_containerd(node.path("/srv/bin"), blobs, {IMAGE: image})
         write_containerd(directory / "bin", blobs, {})
-        pod.memory.add(PODS, running_pod(node.name, _IMAGE, image["digest"]))
+        pod.memory.add(PODS, running_pod(node.name, IMAGE, image["digest"]))
 
     def _in_sqlite(self, statement: str) -> None:
         with closing(sqlite3.connect(self.directory / "app.db")) as database:
@@ -127,7 +129,7 @@ class EveryKind:
         return [source for source in discover_sources(self.discovery) if not names or source.name in names]
 
     def back_up(self, sources: Sequence[Source] = ()) -> BackupOutcome:
-        return run_backup(self.site.config, self.vaults, sources or self.sources())
+        return run_backup(self.site.config, self.site.vaults, sources or self.sources())
 
 
 def create_node(directory: Path) -> DirectoryNode:
@@ -136,13 +138,13 @@ def create_node(directory: Path) -> DirectoryNode:
         "/srv/bin/systemctl": _SYSTEMCTL,
         "/srv/bin/etcdutl": "#!/bin/sh\n",
         "/etc/systemd/system/k3s.service": "[Service]\nExecStart=/srv/bin/k3s server\n",
-        f"{_SERVER}/token": TOKEN,
-        f"{_SERVER}/db/state.db": "",
+        f"{SERVER}/token": TOKEN,
+        f"{SERVER}/db/state.db": "",
     }
     node = DirectoryNode(directory / "k3s-w1", files)
     shutil.copy("/bin/sleep", node.path("/srv/bin/etcd"))
     server = ServerInspection(K3sSettings(), has_etcd=False, has_sqlite=True, version="", token=TOKEN)
-    with closing(sqlite3.connect(node.path(f"{_SERVER}/db/state.db"))) as database, database:
+    with closing(sqlite3.connect(node.path(f"{SERVER}/db/state.db"))) as database, database:
         database.execute(TABLE)
         put(database, server.bootstrap_key)
     return node

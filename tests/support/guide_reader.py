@@ -79,6 +79,7 @@ kubectl() {{
         prelude = f"{self.functions}\nset -o pipefail; trap 'echo $? >> ~/{self._failures}' ERR\n"
         env = {name: value for name, value in os.environ.items() if name.startswith(("DOCKER_", "DRKIT_LAB", "LANG"))}
         env["DRKIT_INSTALL_SERVICE"] = "0"
+        env["DRKIT_RETRY_SECONDS"] = "0"
         env |= {"HOME": str(self.home), "PATH": f"{Path(DRKIT).parent}:{os.environ['PATH']}", **self.environment}
         return subprocess.Popen(
             ["bash", "-c", prelude + script],

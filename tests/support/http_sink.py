@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -59,9 +60,11 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def sink(host: str = "127.0.0.1") -> Iterator[Sink]:
+def sink(host: str = "127.0.0.1", *, tls: ssl.SSLContext | None = None) -> Iterator[Sink]:
     """Run a sink in a background thread."""
     with Sink(host) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:

@@ -105,6 +105,7 @@ class Site:
             **inherited,
             "HOME": home,
             "DRKIT_INSTALL_SERVICE": "0",
+            "DRKIT_RETRY_SECONDS": os.environ.get("DRKIT_RETRY_SECONDS", ""),
             "XDG_STATE_HOME": f"{home}/state",
             "XDG_CACHE_HOME": f"{home}/cache",
             **self.environment,

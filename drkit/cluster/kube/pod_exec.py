@@ -18,6 +18,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from importlib import resources
 from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -26,9 +27,13 @@ from urllib.parse import urlencode
 from drkit.cluster.kube.api import rbac_hint
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.shared_socket import SharedSocket
-from drkit.cluster.kube.transport import ApiEndpoint, host_and_port, open_socket, retry_delay
+from drkit.cluster.kube.transport import ApiEndpoint, host_and_port, open_socket, request_backoff
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
+from drkit.common.retries import (
+    if_transient,
+    retry,
+)
 from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
@@ -280,16 +285,7 @@ def open_websocket(endpoint: ApiEndpoint, path: str) -> Iterator[ClientConnectio
         KubeUnreachable: the API server is unreachable.
         KubeRefused: access was denied, or ``path`` does not exist.
     """
-    for attempt in range(1, _ATTEMPTS + 1):
-        try:
-            cleanup, websocket = _handshake(endpoint, path)
-            break
-        except SourceFailed as error:
-            if attempt == _ATTEMPTS or not error.transient:
-                raise
-        process.pause(retry_delay(attempt, ""))
-    else:
-        raise AssertionError  # the loop breaks or raises
+    cleanup, websocket = retry(partial(_handshake, endpoint, path), if_transient(request_backoff(_ATTEMPTS)))
     with cleanup:
         yield websocket
 

@@ -5,7 +5,6 @@ Responses stay raw, because the client's models drop unknown fields. Its own ret
 
 from __future__ import annotations
 
-import itertools
 import logging
 import re
 import socket
@@ -25,9 +24,10 @@ from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
 from drkit import __version__
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.kubeconfig import ApiAccess, CredentialProvider, official_client
-from drkit.common import process, watchdog
+from drkit.common import process, retries, watchdog
+from drkit.common.certificate_authorities import find_certificate_error
 from drkit.common.clock import Clock
-from drkit.common.errors import KubeUnreachable
+from drkit.common.errors import DrkitError, KubeUnreachable
 from drkit.common.text_format import join_host_port
 
 ATTEMPTS: Final = 6
@@ -129,10 +129,16 @@ def keepalive_options() -> list[tuple[int, int, int]]:
     return list(official_client().utils.keepalive.tcp_keepalive_socket_options(idle=15, interval=5, count=6))
 
 
-def retry_delay(attempt: int, retry_after: str) -> float:
-    """Return the seconds to wait after ``attempt`` failed attempts."""
-    seconds = float(retry_after) if retry_after.isdecimal() else _FIRST_RETRY_SECONDS * 2 ** (attempt - 1)
-    return min(seconds, MAX_RETRY_SECONDS)
+def request_backoff(attempts: int) -> retries.Backoff:
+    """Return the backoff for one request to an API server."""
+    return retries.Backoff(attempts=attempts, first_pause=_FIRST_RETRY_SECONDS, longest_pause=MAX_RETRY_SECONDS)
+
+
+class _TransientResponse(DrkitError):
+    def __init__(self, response: KubeResponse, retry_after: str) -> None:
+        super().__init__(f"the API has answered with status {response.status}", transient=True)
+        self.response = response
+        self.retry_after = retries.parse_retry_after(retry_after)
 
 
 class HttpTransport:
@@ -200,27 +206,30 @@ class HttpTransport:
             ResponseTooLarge: the body exceeds ``max_bytes``.
         """
         renewed = False
-        attempts = self._limits.attempts if retry else 1
-        for attempt in itertools.count(1):
-            is_last = attempt >= attempts
+
+        def attempt() -> KubeResponse:
+            nonlocal renewed
             try:
                 response, retry_after = self._send(method, path, headers, body, max_bytes)
             except (HTTPError, OSError) as error:
-                if is_last or isinstance(error, SSLError):
-                    raise self._unreachable_error(error) from error
-                retry_after = ""
-            else:
-                if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.renewable and not renewed:
-                    renewed = True
-                    self._credentials.invalidate()
-                    self.close()
-                    continue
-                failed_read = method == "GET" and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-                transient = failed_read or response.status in _TRANSIENT_STATUSES
-                if is_last or not transient:
-                    return response
-            self._pause(retry_delay(attempt, retry_after))
-        raise AssertionError  # the last attempt returns or raises
+                raise self._unreachable_error(error) from error
+
+            if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.renewable and not renewed:
+                renewed = True
+                self._credentials.invalidate()
+                self.close()
+                return attempt()
+
+            failed_read = method == "GET" and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            if failed_read or response.status in _TRANSIENT_STATUSES:
+                raise _TransientResponse(response, retry_after)
+            return response
+
+        backoff = request_backoff(self._limits.attempts if retry else 1)
+        try:
+            return retries.retry(attempt, retries.if_transient(backoff), pause=self._pause)
+        except _TransientResponse as last:
+            return last.response
 
     @contextmanager
     def stream(self, path: str) -> Iterator[HTTPResponse]:
@@ -304,7 +313,8 @@ class HttpTransport:
             hint = "check that k3s is running and that the address in cluster.kubeconfig is reachable from here"
         else:
             hint = "try again, and check the API server's log: journalctl -u k3s"
-        return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint)
+        is_final = find_certificate_error(error) is not None or "_ALERT_" in reason  # one side rejects the other
+        return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint, final=is_final)
 
 
 def _read_body(response: HTTPResponse, max_bytes: int) -> bytes:

@@ -132,6 +132,7 @@ class SshConnection:
             raise NodeUnreachable(
                 f"{hop.label} did not accept the SSH login\n{error}",
                 "allow curve25519-sha256@libssh.org, AES and hmac-sha2 in its sshd_config",
+                final=True,
             ) from error
         except (*_SSH_ERRORS, ValueError) as error:
             raise NodeUnreachable(
@@ -193,7 +194,9 @@ def _parse_jump_hosts(label: str, jump: str | None) -> list[_Hop]:
             url = urlsplit(entry if "://" in entry else f"ssh://{entry}")
             port = url.port or host_keys.SSH_PORT
         except ValueError as error:
-            raise NodeUnreachable(f"{label}: invalid jump host {entry}", "write it as USER@HOST:PORT") from error
+            raise NodeUnreachable(
+                f"{label}: invalid jump host {entry}", "write it as USER@HOST:PORT", final=True
+            ) from error
         hops.append(_Hop(f"{label}: jump host {entry}", url.hostname or "", port, unquote(url.username or "")))
     return hops
 
@@ -227,7 +230,7 @@ def _check_host_key(hop: _Hop, key: paramiko.PKey, trusted: Sequence[host_keys.H
         lines.append("  known_hosts: @cert-authority is ignored; drkit does not support host certificates for nodes")
     hint = "compare the fingerprint with the one on the node's console; if they match, add the key to"
     attack = "; a changed key can be an attack" if trusted else ""
-    raise NodeUnreachable("\n".join(lines), f"{hint} {file or '~/.ssh/known_hosts'}{attack}")
+    raise NodeUnreachable("\n".join(lines), f"{hint} {file or '~/.ssh/known_hosts'}{attack}", final=True)
 
 
 def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> None:
@@ -246,6 +249,7 @@ def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> No
     raise NodeUnreachable(
         f"{hop.label} rejected the SSH key\n{failure or 'no key was found, or the login needs a second factor'}",
         "add the public key to the user's authorized_keys on the node, or change cluster.ssh (user, key)",
+        final=True,
     ) from failure
 
 
@@ -263,6 +267,7 @@ def _configured_keys(hop: _Hop, file: Path) -> Generator[paramiko.PKey, None, No
             raise NodeUnreachable(
                 f"{hop.label}: cannot load the SSH key {file}: {reason}",
                 f"check cluster.ssh.key, or load the key into the agent: ssh-add {file}",
+                final=True,
             ) from error
 
 

@@ -15,9 +15,14 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from drkit.common import process, progress
+from drkit.common import progress
+from drkit.common.certificate_authorities import certificate_hint, find_certificate_error
 from drkit.common.errors import ProviderFailed
 from drkit.common.progress import Reporter
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.providers import naming
 from drkit.providers.hetzner.action_poller import ActionPoller
@@ -289,26 +294,24 @@ class HetznerApi:
         import requests  # noqa: PLC0415 - takes 0.3 s to import
         from hcloud import APIException  # noqa: PLC0415 - see above
 
-        deadline = time.monotonic() + self.timeout
-        pause = self.pause
-        while True:
+        def attempt() -> RawResource:
             try:
                 with progress.log_duration(logging.getLogger(__name__), f"Hetzner: {method} {url}"):
                     return send(method, url, **options)
             except APIException as error:
-                if not _is_transient(error.code) or time.monotonic() > deadline:
-                    raise _convert_api_error(error, f"{method} {url}") from error
-                reason = f"{error.message} ({error.code})"
+                refusal = _convert_api_error(error, f"{method} {url}")
+                refusal.final = not _is_transient(error.code)
+                raise refusal from error
             except (requests.RequestException, OSError) as error:
-                if time.monotonic() > deadline:
-                    raise ProviderFailed(
-                        f"Hetzner's API at {self._endpoint} does not answer: {error}",
-                        "check your network and status.hetzner.com, then continue with --resume",
-                    ) from error
-                reason = f"no answer: {type(error).__name__}"
-            self.reporter.note(f"Hetzner: {method} {url}: {reason}; retrying in {pause:.0f} s")
-            process.pause(pause)
-            pause = min(2 * pause, _MAX_BACKOFF_SECONDS)
+                failure = ProviderFailed(
+                    f"Hetzner's API at {self._endpoint} does not answer: {error}",
+                    certificate_hint(error) or "check your network and status.hetzner.com, then continue with --resume",
+                )
+                failure.final = find_certificate_error(error) is not None
+                raise failure from error
+
+        backoff = Backoff(seconds=self.timeout, first_pause=self.pause, longest_pause=_MAX_BACKOFF_SECONDS)
+        return retry(attempt, lambda error: None if error.final else backoff, report=self.reporter.note)
 
 
 def _started_actions(response: object) -> list[BoundAction]:

@@ -6,7 +6,11 @@ URLs contain tokens, so they never appear in error messages.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit, urlunsplit
@@ -14,6 +18,7 @@ from urllib.parse import urlsplit, urlunsplit
 import urllib3
 
 from drkit.common import process, state
+from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.clock import Clock
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
@@ -21,6 +26,12 @@ from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask, register_secret
+from drkit.common.retries import (
+    Backoff,
+    if_transient,
+    is_transient_status,
+    retry,
+)
 from drkit.common.state_files import StateFile
 from drkit.service.monitor import alerts
 from drkit.service.monitor.alert_queue import UndeliveredAlerts, delete_undelivered, queue_undelivered, read_undelivered
@@ -52,7 +63,7 @@ if TYPE_CHECKING:
 PingSignal = Literal["start", "success", "fail"]
 _TIMEOUT_SECONDS = 10.0
 _ATTEMPTS = 3
-_PAUSE_SECONDS = 1.0
+_PAUSE_SECONDS = 0.5
 _MIN_TOKEN_LENGTH = 16
 """Shorter URL components are ordinary words, such as ``services``."""
 _SUFFIXES: dict[PingSignal, str] = {"start": "/start", "success": "", "fail": "/fail"}
@@ -67,6 +78,23 @@ _PING_SIGNALS: dict[JobChange, PingSignal] = {
     JobChange.FAILURE: "fail",
     JobChange.STILL_FAILING: "fail",
 }
+
+
+class _CertificateProblems(logging.Handler):
+    """Drops Apprise's log. Apprise returns no reason for a failure, but logs while it handles the exception."""
+
+    hint = ContextVar("certificate_hint", default="")
+
+    def emit(self, _record: logging.LogRecord) -> None:
+        if (error := sys.exception()) and (hint := certificate_hint(error)):
+            self.hint.set(hint)
+
+
+_APPRISE_LOG = _CertificateProblems()
+
+
+def _delivery_backoff() -> Backoff:
+    return Backoff(attempts=_ATTEMPTS, first_pause=_PAUSE_SECONDS)
 
 
 class AppriseServices:
@@ -89,11 +117,11 @@ class AppriseServices:
             ) from error
         # Apprise logs messages and URLs, even if logging is not configured.
         logger = logging.getLogger("apprise")
-        logger.handlers = [logging.NullHandler()]
+        logger.handlers = [_APPRISE_LOG]
         logger.propagate = False
         self.urls = urls
         self._services: list[apprise.Apprise] = []
-        asset = apprise.AppriseAsset(app_id="drkit", app_desc="drkit", app_url="")
+        asset = apprise.AppriseAsset(app_id="drkit", app_desc="drkit", app_url="", async_mode=False)
         self._kinds: dict[str, apprise.NotifyType] = {
             "failure": apprise.NotifyType.FAILURE,
             "missed": apprise.NotifyType.WARNING,
@@ -109,14 +137,23 @@ class AppriseServices:
                 )
             self._services.append(service)
 
-    def send(self, message: Notification) -> list[int]:
-        """Send to all services, with retries. Return the index of each service that failed."""
-        failed = [number for number, service in enumerate(self._services) if not self._deliver(service, message)]
-        for attempt in range(1, _ATTEMPTS):
-            if failed:
-                process.pause(_PAUSE_SECONDS * attempt)
-                failed = [number for number in failed if not self._deliver(self._services[number], message)]
-        return failed
+    def send(self, message: Notification) -> dict[int, str]:
+        """Send to all services, with retries. Return the reason of each failure, by the index of its service."""
+        pending = dict.fromkeys(range(len(self._services)), "")
+
+        def deliver_pending() -> None:
+            for number in list(pending):
+                _APPRISE_LOG.hint.set("")
+                if self._deliver(self._services[number], message):
+                    del pending[number]
+                else:
+                    pending[number] = DeliveryFailed("delivery failed", _APPRISE_LOG.hint.get()).message_with_hint
+            if pending:
+                raise DeliveryFailed("a notification was not delivered", transient=True)
+
+        with suppress(DeliveryFailed):
+            retry(deliver_pending, if_transient(_delivery_backoff()))
+        return pending
 
     def _deliver(self, service: apprise.Apprise, message: Notification) -> bool:
         import apprise  # noqa: PLC0415 - see __init__
@@ -138,15 +175,7 @@ class PingClient:
     """A client for dead man's switches, which raise an alarm when success pings stop arriving."""
 
     def __init__(self) -> None:
-        retries = urllib3.Retry(
-            total=_ATTEMPTS - 1,
-            backoff_factor=0.5,
-            status_forcelist={429, 500, 502, 503, 504},
-            allowed_methods=None,
-            raise_on_status=False,
-            respect_retry_after_header=False,
-        )
-        self._pool = urllib3.PoolManager(timeout=_TIMEOUT_SECONDS, retries=retries)
+        self._pool = urllib3.PoolManager(timeout=_TIMEOUT_SECONDS, retries=False)
 
     def ping(self, url: str, signal: PingSignal, body: str = "") -> str:
         """Signal the start, success or failure of a job. Return an error message, or an empty string.
@@ -157,10 +186,23 @@ class PingClient:
         parts = urlsplit(url)
         address = urlunsplit(parts._replace(path=parts.path.rstrip("/") + _SUFFIXES[signal]))
         try:
+            with process.cleaning_up():  # the failure of an interrupted job is reported during the shutdown
+                retry(partial(self._post, address, body), if_transient(_delivery_backoff()))
+        except DeliveryFailed as error:
+            return error.message_with_hint
+        return ""
+
+    def _post(self, address: str, body: str) -> None:
+        try:
             response = self._pool.request("POST", address, body=mask(body).encode(), redirect=False)
         except (urllib3.exceptions.HTTPError, ValueError) as error:
-            return f"no response ({type(error).__name__})"
-        return f"ping failed with HTTP {response.status}" if response.status >= _FIRST_ERROR_STATUS else ""
+            hint = certificate_hint(error)
+            raise DeliveryFailed(f"no response ({type(error).__name__})", hint, transient=not hint) from error
+
+        if response.status >= _FIRST_ERROR_STATUS:
+            raise DeliveryFailed(
+                f"ping failed with HTTP {response.status}", transient=is_transient_status(response.status)
+            )
 
 
 def register_url_secrets(url: str) -> str:
@@ -359,7 +401,7 @@ class Notifier:
         failed, now = services.send(notification), self._clock.now()
         for number, url in enumerate(services.urls):
             record_delivery(self._cluster, f"notify.urls.{number}", url, now, accepted=number not in failed)
-        return [f"notify.urls.{number}: delivery failed" for number in failed]
+        return [f"notify.urls.{number}: {reason}" for number, reason in failed.items()]
 
     @property
     def _queue_directory(self) -> Path:

@@ -114,6 +114,7 @@ def _check_vault(config: Config, name: str, vault: VaultConfig, *, pruning: bool
         repository_from_config(vault, pruning=pruning),
         secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase"),
     )
+    borg_vault.outage_seconds = 0  # a check reports the present state
     try:
         archives = borg_vault.archives()
     except NoRepository as error:

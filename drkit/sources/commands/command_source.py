@@ -47,8 +47,13 @@ class CommandSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        pod = find_workload_pod(self.api, self.entry)
-        facts = pod.describe().replace(services=self._services(pod.pod))
+        try:
+            pod = find_workload_pod(self.api, self.entry)
+            facts = pod.describe().replace(services=self._services(pod.pod))
+        except SourceFailed as error:
+            error.transient = not error.final  # the pod or its server may be restarting
+            raise
+
         room = pod.free_bytes()
         with pod.dump() as stream:
             yield _DumpStream(stream, facts, self.name, room)

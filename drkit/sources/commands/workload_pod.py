@@ -61,11 +61,11 @@ def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPo
         containers = [*containers, *fields.items(pod, "spec", "initContainers")]
         containers = [container for container in containers if container["name"] == entry.container]
     if not containers:
-        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}")
+        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}", final=True)
     try:
         preset = find_preset(entry.preset)
     except ConfigurationError as error:  # one mistyped entry must not cost the other sources their backup
-        raise SourceFailed(error.message, error.hint) from error
+        raise SourceFailed(error.message, error.hint, final=True) from error
     servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
     return WorkloadPod(api, entry, pod, (servers or containers)[0])
 

@@ -122,7 +122,9 @@ class NodeImages:
         except process.DeadlineExceeded as error:
             raise SourceFailed(str(error)) from error
         if result.status != 0:
-            raise SourceFailed(f"{self.node.name}: containerd does not answer: {process.tail(result.stderr)}")
+            raise SourceFailed(
+                f"{self.node.name}: containerd does not answer: {process.tail(result.stderr)}", transient=True
+            )
         return result.stdout
 
 

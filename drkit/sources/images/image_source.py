@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from drkit.cluster.image_names import full_image_name, is_saved_image
 from drkit.cluster.kube import fields
@@ -15,6 +16,7 @@ from drkit.cluster.nodes.node import Node
 from drkit.cluster.views.node_view import NodeView
 from drkit.common.config.image_section import ImagesConfig
 from drkit.common.errors import SourceFailed
+from drkit.common.retries import RESTART_SECONDS, is_outage, retry, while_unreachable
 from drkit.common.streams import Write, background_stream
 from drkit.common.watchdog import Watchdog, WorkCanceled
 from drkit.sources.images.containerd import DIGEST, ListedImage, NodeImages
@@ -34,6 +36,7 @@ _POD_SPEC_BY_LIST = {
 # The owner of a namespace chooses the names and their number, and must not fill the descriptor with them.
 _MAX_NAME_CHARS = 512
 _MAX_NOT_SAVED = 100
+_T = TypeVar("_T")
 
 
 @dataclass(kw_only=True)
@@ -128,6 +131,7 @@ class _ImageCollector:
         self._saved: dict[str, list[str]] = {}
         self._not_saved: dict[str, str] = {}
         self._failed_nodes: dict[str, str] = {}
+        self._has_waited_in_vain = False
         self._listed: dict[str, dict[str, ListedImage]] = {}
 
     def collect(self) -> dict[str, Any]:
@@ -168,7 +172,7 @@ class _ImageCollector:
             if architecture in self._saved.get(name, ()):
                 continue
             try:
-                content = self._connect(node).find_content(name)
+                content = self._ask(partial(self._connect(node).find_content, name))
             except SourceFailed as error:
                 failures[architecture] = error.message
             else:
@@ -183,13 +187,24 @@ class _ImageCollector:
             return is_candidate and name in self._connect(node).images
         return False
 
+    def _ask(self, query: Callable[[], _T]) -> _T:
+        """Wait for a node or a containerd that restarts, unless one has stayed away: the others may share its fate."""
+        if self._has_waited_in_vain:
+            return query()
+
+        try:
+            return retry(query, while_unreachable(RESTART_SECONDS))
+        except SourceFailed as error:
+            self._has_waited_in_vain |= is_outage(error)
+            raise
+
     def _connect(self, node: str) -> NodeImages:
         if node in self._failed_nodes:
             raise SourceFailed(self._failed_nodes[node])
         if node not in self._nodes:
             raise SourceFailed(f"no SSH access configured for node {node}")
         try:
-            images = self._nodes[node].images
+            images = self._ask(lambda: self._nodes[node].images)
         except SourceFailed as error:
             self._failed_nodes[node] = error.message
             raise

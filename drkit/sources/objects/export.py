@@ -21,6 +21,10 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
 from drkit.cluster.kube.restorable import skip_reason, strip_generated_fields
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.streams import widen_pipe, write_all
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.common.waiting import poll
@@ -389,21 +393,20 @@ def list_kind(api: KubeApi, kind: Resource, spool: Spool, check_canceled: Callab
     Raises:
         SourceFailed: the kind cannot be listed.
     """
-    for attempt in range(1, LIST_ATTEMPTS + 1):
+
+    def list_once() -> KindListing:
         listing = KindListing(kind)
         try:
             for page in api.pages(kind.path):
                 check_canceled()
                 listing.add(page, spool)
                 page["items"].clear()  # frees the objects before the next page is parsed
-        except KubeExpired:
-            if attempt == LIST_ATTEMPTS:
-                raise
         except (RecursionError, ValueError) as error:
             raise SourceFailed(f"cannot serialize an object in {kind.path}: {error}") from error
-        else:
-            return listing
-    raise AssertionError  # the loop returns or raises
+        return listing
+
+    at_once = Backoff(attempts=LIST_ATTEMPTS, first_pause=0.0)
+    return retry(list_once, lambda error: at_once if isinstance(error, KubeExpired) else None)
 
 
 def encode_component(name: str) -> str:

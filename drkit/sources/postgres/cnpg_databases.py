@@ -17,6 +17,10 @@ from drkit.common import process
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
+from drkit.common.retries import (
+    INTERRUPTION,
+    retry,
+)
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
 from drkit.common.watchdog import Watchdog
@@ -31,9 +35,6 @@ _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4
 _WATCH_SECONDS = 15.0
 _FORBIDDEN = 403
-_LIST_RETRIES = 5
-"""How often listing the databases is retried after an instance was lost."""
-_PAUSE_SECONDS = 5.0
 _CATCH_UP_POLLS = 50
 """How often a replica's replay position is polled, 0.1 s apart."""
 _PRIMARY_STATE_QUERY = """select pg_catalog.pg_current_wal_lsn()::text,
@@ -133,6 +134,7 @@ class FailedSource:
     file_name: str = "database.dump"
 
     def open(self) -> AbstractContextManager[SourceStream]:
+        self.error.final = True  # another attempt would only repeat this error
         raise self.error
 
 
@@ -243,11 +245,10 @@ def list_databases(kube: KubeClient, cluster: Ref) -> dict[str, bool]:
     Raises:
         SourceFailed: the query failed, or the instance was lost on every attempt.
     """
-    for _ in range(_LIST_RETRIES):
-        with suppress(InstanceLost):
-            return _query_databases(kube, cluster)
-        process.pause(_PAUSE_SECONDS)
-    return _query_databases(kube, cluster)
+    return retry(
+        partial(_query_databases, kube, cluster),
+        lambda error: INTERRUPTION if isinstance(error, InstanceLost) else None,
+    )
 
 
 def _query_databases(kube: KubeClient, cluster: Ref) -> dict[str, bool]:

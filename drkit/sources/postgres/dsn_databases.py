@@ -29,14 +29,16 @@ from drkit.steps.source import Source, SourceStream, UnavailableSource
 def _classify_errors(server_reached: Event) -> Iterator[None]:
     """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
 
-    A refused connection counts only if the server was reached before, so that a wrong address fails at once.
+    A refused connection counts only if the server was reached before, because the address may be wrong.
     """
     try:
         yield
     except SourceFailed as error:
-        if indicates_server_loss(error.message) or (server_reached.is_set() and "Connection refused" in error.message):
+        is_down = "Connection refused" in error.message
+        if indicates_server_loss(error.message) or (server_reached.is_set() and is_down):
             server_reached.set()
             raise SourceInterrupted(error.message, error.hint) from error
+        error.transient |= is_down
         raise
     server_reached.set()
 

@@ -96,6 +96,8 @@ class CopiedVault:
         self._copied = contents.archives.get(vault.name, {})
         self._in_vault: dict[str, str] = {}
         self._has_warned = False
+        self._used_copies: dict[tuple[str, str], str] = {}
+        """The copy that was read last, by archive and path. A linked archive has its id and no path."""
         self.name = vault.name
         self.error: DrkitError | None = None
         # A copy is behind its vault, so it must not be compared with this machine's records of the vault.
@@ -147,6 +149,13 @@ class CopiedVault:
         """Return whether a source of a listed archive has its data in the vault or in a copy."""
         return self._is_in_vault(source.archive) or self._contents.has(source)
 
+    def copy_used_for(self, source: SourceEntry) -> str:
+        """Return the name of the copy that provides a source, or an empty string if the vault does."""
+        file = (source.linked.archive_id, "") if source.linked else (source.archive, source.path)
+        if file in self._used_copies:
+            return self._used_copies[file]
+        return "" if self._is_in_vault(source.archive) else self._contents.holders.get(source.archive, "")
+
     def comments(self, names: Iterable[str]) -> Mapping[str, str]:
         requested = set(names)
         copied = {name: self._copied[name].comment for name in requested & self._copied.keys()}
@@ -166,7 +175,7 @@ class CopiedVault:
 
     def _read_anywhere(self, name: str, path: str) -> Generator[bytes]:
         places: list[Callable[[], Iterator[bytes]]] = [
-            partial(self._read_copy, copy, pieces)
+            partial(self._read_copy, copy, pieces, (name, path))
             for copy, pieces in self._contents.files.get((self.name, name, path), ())
         ]
         if self._is_in_vault(name):
@@ -195,7 +204,8 @@ class CopiedVault:
         with self._vault.open(name, path) as reader:
             yield from iter(partial(reader.read, _BLOCK), b"")
 
-    def _read_copy(self, copy: StoredCopy, pieces: Pieces) -> Iterator[bytes]:
+    def _read_copy(self, copy: StoredCopy, pieces: Pieces, file: tuple[str, str]) -> Iterator[bytes]:
+        self._used_copies[file] = copy.name
         self._warn(copy)
         return copy.read_file(pieces)
 
@@ -212,6 +222,7 @@ class CopiedVault:
         error: DrkitError = NoSuchPoint(f"no copy has the volume's archive {archive.archive}")
         for copy, pieces in places:
             self._warn(copy)
+            self._used_copies[archive.archive_id, ""] = copy.name
             try:
                 return download_repository(copy, pieces, own, self._config.staging, self.reporter)
             except DrkitError as failure:
@@ -255,6 +266,16 @@ def report_to(vaults: Mapping[str, object], reporter: Reporter) -> None:
     for vault in vaults.values():
         if isinstance(vault, CopiedVault):
             vault.reporter = reporter
+
+
+def used_copies(vaults: Mapping[str, object], sources: Iterable[SourceEntry]) -> dict[str, str]:
+    """Return the name of the copy for each source that does not come from its vault."""
+    used = {}
+    for source in sources:
+        vault = vaults.get(source.vault)
+        if isinstance(vault, CopiedVault) and (copy := vault.copy_used_for(source)):
+            used[source.name] = copy
+    return used
 
 
 def with_copy_facts(catalog: Catalog, vaults: Mapping[str, CopiedVault]) -> Catalog:

@@ -9,6 +9,7 @@ import pytest
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SourceFailed
 from drkit.vault.vault import StoredArchive, Vault
+from tests.support.sizes import beyond_buffers, incompressible
 from tests.support.streams import name, read, stream
 
 
@@ -104,6 +105,24 @@ def test_prefetching_changes_no_result_and_leaves_no_lock(vault: Vault) -> None:
         read(vault, name(47))
     vault.drop_prepared()
     vault.delete([name(45), name(46)])
+
+
+@pytest.mark.slow
+def test_reads_that_stand_still_block_no_write_and_continue(vault: Vault) -> None:
+    content = incompressible(beyond_buffers())
+    _store(vault, name(48), content)
+
+    with vault.open(name(48)) as stalled:
+        vault.prefetch(name(48))
+        start = stalled.read(1000)
+        _store(vault, name(49), b"written meanwhile")
+
+        middle = stalled.read(1000)
+        vault.delete([name(49)])
+        rest = b"".join(iter(lambda: stalled.read(1 << 20), b""))
+
+    for result in (start + middle + rest, read(vault, name(48))):
+        assert hashlib.sha256(result).digest() == hashlib.sha256(content).digest()
 
 
 def test_empty_stream_round_trips(vault: Vault) -> None:

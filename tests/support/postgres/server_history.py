@@ -21,13 +21,14 @@ from typing import Any
 
 import pytest
 
-from drkit.backup import store_sources
+from drkit.backup import source_retries
 from drkit.backup.backup_run import BackupReport, BackupRequest, backup
 from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.progress import PlainReporter
+from drkit.common.retries import Backoff
 from drkit.common.sandbox import sandbox_command
 from drkit.restore.extract_files import extract
 from drkit.sources.postgres.client import programs
@@ -220,7 +221,7 @@ def open_history(parent: Path) -> Iterator[ServerHistory]:
             patch.setenv(f"XDG_{name}_HOME", str(directory / name.lower()))
         patch.setattr(replication, "HEARTBEAT_SECONDS", 0.05)
         patch.setattr(wal_archiver, "_POLL_SECONDS", 0.02)
-        patch.setattr(store_sources, "RETRY_DELAYS", ())  # a dropped database does not come back
+        patch.setattr(source_retries, "INTERRUPTION", Backoff(attempts=1))  # a dropped database does not come back
         patch.setattr(sandbox_command, "find_sandbox", _find_sandbox)
         history = ServerHistory(directory)
         for host in (PRIMARY, OLD_PRIMARY):

@@ -11,6 +11,7 @@ import pytest
 from drkit.cluster.cnpg import PostgresInstance, wait_for_instance
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
+from drkit.common.retries import Backoff
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from tests.unit.cluster.test_cnpg import MAIN, FakePsql, cluster, pod
@@ -51,7 +52,7 @@ class FakeKube:
 
 @pytest.fixture(autouse=True)
 def _no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cnpg_databases, "_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(cnpg_databases, "INTERRUPTION", Backoff(attempts=6, first_pause=0))
 
 
 def test_starting_server_is_retried() -> None:

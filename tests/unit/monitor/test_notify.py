@@ -227,7 +227,7 @@ def test_ping_is_retried_and_its_failure_is_only_a_warning(server: Sink, harness
     assert harness.reporter.warnings == ["notify.ping.backup: ping failed with HTTP 404"]
     server.status = 302
     assert PingClient().ping(f"http://{server.address}/x", "success") == "ping failed with HTTP 302"
-    assert "MaxRetryError" in PingClient().ping("http://127.0.0.1:1/x", "fail")
+    assert "NewConnectionError" in PingClient().ping("http://127.0.0.1:1/x", "fail")
 
 
 def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink, harness: NotifierHarness) -> None:

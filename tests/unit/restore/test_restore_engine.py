@@ -27,6 +27,7 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.progress import PlainReporter
+from drkit.common.retries import Backoff
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
 from drkit.providers.provider import ProvisionedServer
@@ -421,7 +422,7 @@ def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[S
 @pytest.fixture
 def no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry steps without delay."""
-    monkeypatch.setattr(executor, "RETRY_DELAYS", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(executor, "STEP_BACKOFF", Backoff(attempts=4, first_pause=0))
 
 
 @pytest.mark.usefixtures("no_retry_delay")
@@ -438,7 +439,7 @@ def test_transient_errors_are_retried(error: DrkitError, capsys: pytest.CaptureF
     assert resumed_flags == [False, True, True]
     (step,) = to_document(report)["steps"]
     assert step["status"] == "done"
-    assert f"{error.message}; trying again" in capsys.readouterr().err
+    assert f"{error.message}; retrying" in capsys.readouterr().err
     assert report.notes == ()
 
 
@@ -471,7 +472,7 @@ def test_retries_stop_when_another_step_has_failed() -> None:
 
     with pytest.raises(RestoreFailed):
         _run(_plan(_step("a"), _step("b")), {"a": fail, "b": interrupt})
-    assert len(called) <= len(executor.RETRY_DELAYS)
+    assert len(called) < executor.STEP_BACKOFF.attempts
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,8 @@ class ServerFailures:
     """The error message of each server that failed to provide a copy."""
 
     messages: tuple[str, ...]
+    transient: bool = field(default=False, kw_only=True)
+    final: bool = field(default=False, kw_only=True)
 
     @property
     def retry_seconds(self) -> float:
@@ -90,19 +92,32 @@ class DatastoreSource:
                 lambda: self._try_servers(stack), until=is_final, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
             )
             if isinstance(result, ServerFailures):
-                raise SourceFailed("\n".join(result.messages), "check the logs on the servers: journalctl -u k3s")
+                has_waited = result.retry_seconds > 0
+                raise SourceFailed(
+                    "\n".join(result.messages),
+                    "check the logs on the servers: journalctl -u k3s",
+                    transient=result.transient,
+                    final=result.final or has_waited,
+                )
             yield result
 
     def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:
         messages: list[str] = []
+        retryable: list[SourceFailed] = []
         for server in self.servers:
             try:
                 return stack.enter_context(self._open_on(server))
             except (SourceFailed, DeadlineExceeded) as error:
                 messages.append(_format_failure(server.name, error))
+                if isinstance(error, SourceFailed) and not error.final:
+                    retryable.append(error)
         if not messages:
-            raise SourceFailed("no server is known", "list the servers in cluster.servers, with their addresses")
-        return ServerFailures(tuple(messages))
+            raise SourceFailed(
+                "no server is known", "list the servers in cluster.servers, with their addresses", final=True
+            )
+
+        is_transient = any(error.transient for error in retryable)
+        return ServerFailures(tuple(messages), transient=is_transient, final=not retryable)
 
     @contextmanager
     def _open_on(self, server: Node) -> Iterator[SourceStream]:

@@ -25,6 +25,10 @@ from drkit.cluster.sql.sql_session import (
 )
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
+from drkit.common.retries import (
+    Backoff,
+    retry,
+)
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -43,8 +47,7 @@ MAX_LISTED_OBJECTS = 5
 
 
 _OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")
-_ATTEMPTS = 4
-_PAUSE_SECONDS = 2.0
+_FAILOVER_BACKOFF = Backoff(attempts=4, first_pause=2.0)
 _REPLICATION_TIMEOUT_SECONDS = 60.0
 _REPLICATION_POLL_SECONDS = 0.2
 _Result = TypeVar("_Result")
@@ -402,19 +405,19 @@ def retry_on_failover(destination: RestoreDestination, step: Callable[[DatabaseS
 
     When the attempts run out, the error is marked as transient: a node may need more time to boot.
     """
-    attempt = 1
-    while True:
+    failovers: list[DrkitError] = []
+
+    def attempt() -> _Result:
         server = current_server(destination)
         try:
-            return step(server, attempt)
+            return step(server, len(failovers) + 1)
         except (RestoreFailed, PreflightFailed) as error:
-            if not server.has_failed_over(error):
-                raise
-            error.transient = True
-            if attempt == _ATTEMPTS:
-                raise
-        process.pause(_PAUSE_SECONDS * attempt)
-        attempt += 1
+            if server.has_failed_over(error):
+                error.transient = True
+                failovers.append(error)
+            raise
+
+    return retry(attempt, lambda error: _FAILOVER_BACKOFF if error in failovers else None)
 
 
 def wait_for_replicas(session: SqlSession) -> None:
