@@ -8,6 +8,7 @@ import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice, product
 from pathlib import Path
 from typing import NamedTuple, TypeVar, cast
@@ -15,6 +16,7 @@ from typing import NamedTuple, TypeVar, cast
 from drkit.common import watchdog
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SimilarNameExists, VerificationFailed
 from drkit.common.progress import Task
+from drkit.common.retries import RESTART_SECONDS, retry, while_unreachable
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
 from drkit.sources.volumes.agent_session import AgentTask, run_here
@@ -172,14 +174,14 @@ def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
     read = AgentTask(
         function="read:read_archive", arguments=archive_arguments(source), progress=task, total=source.size
     )
-    _run(vault, source, read, Value)
+    _run_with_retries(vault, source, read, Value)
 
 
 def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:
     """Read a share of the repository that has these backups of a volume."""
     archives = dict.fromkeys((archive.archive, archive.archive_id) for archive in map(linked_archive, sources))
     arguments: Mapping[str, object] = {"archives": list(archives), **share._asdict()}
-    return _run(
+    return _run_with_retries(
         vault, sources[0], AgentTask(function="read:read_share", arguments=arguments, progress=task), ShareResult
     )
 
@@ -214,6 +216,11 @@ def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, b
 def _run(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
     with open_repository(vault, source) as repository:
         return run_here(repository, task, result, directory)
+
+
+def _run_with_retries(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R]) -> R:
+    """Run a task that delivers nothing before its result, and can therefore start again."""
+    return retry(partial(_run, vault, source, task, result), while_unreachable(RESTART_SECONDS))
 
 
 @contextmanager
