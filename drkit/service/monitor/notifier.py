@@ -83,11 +83,12 @@ _PING_SIGNALS: dict[JobChange, PingSignal] = {
 class _CertificateProblems(logging.Handler):
     """Drops Apprise's log. Apprise returns no reason for a failure, but logs while it handles the exception."""
 
-    hint = ContextVar("certificate_hint", default="")
+    hints = ContextVar[set[str]]("certificate_hints")
+    """Those of the current delivery. Apprise works in a copy of the context, so the value must be mutable."""
 
     def emit(self, _record: logging.LogRecord) -> None:
         if (error := sys.exception()) and (hint := certificate_hint(error)):
-            self.hint.set(hint)
+            self.hints.get(set()).add(hint)
 
 
 _APPRISE_LOG = _CertificateProblems()
@@ -143,11 +144,12 @@ class AppriseServices:
 
         def deliver_pending() -> None:
             for number in list(pending):
-                _APPRISE_LOG.hint.set("")
+                hints: set[str] = set()
+                _APPRISE_LOG.hints.set(hints)
                 if self._deliver(self._services[number], message):
                     del pending[number]
                 else:
-                    pending[number] = DeliveryFailed("delivery failed", _APPRISE_LOG.hint.get()).message_with_hint
+                    pending[number] = DeliveryFailed("delivery failed", "; ".join(hints)).message_with_hint
             if pending:
                 raise DeliveryFailed("a notification was not delivered", transient=True)
 

@@ -13,8 +13,9 @@ import pytest
 from drkit.backup import create_point as backup
 from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, VaultConnectionLost
-from drkit.common.progress import PlainReporter
+from drkit.common.progress import NullTask, PlainReporter
 from drkit.restore.extract_files import extract
+from drkit.sources.volumes.volume_files import read_archive
 from drkit.steps.request import RestoreRequest
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.backup.test_multiple_vaults import Source
@@ -51,6 +52,18 @@ def test_only_changes_are_sent_and_only_one_file_is_read(direct: VolumeSite, pro
     (output,) = extract(direct.site, request, direct.directory / "out", PlainReporter()).files
     assert contents(Path(output)) == {photo.name: photo.read_bytes()}
     assert proxy.forwarded < 400_000
+
+
+def test_verification_continues_after_a_lost_connection(
+    direct: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(direct.root, 1, 3 * MB)
+    entry = direct.back_up()
+
+    monkeypatch.delenv("DRKIT_RETRY_SECONDS")
+    proxy.cut_once_after(MB, downstream=True)
+    read_archive(direct.site.vaults["cluster"], entry, NullTask())
+    assert proxy.cuts == 1
 
 
 def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
