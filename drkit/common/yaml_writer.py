@@ -13,8 +13,9 @@ from functools import lru_cache
 from typing import Any, Final
 
 _BARE: Final = re.compile(
-    r"(?:[A-Za-z/](?:[A-Za-z0-9_./()=+-]|:(?=[A-Za-z0-9_./])| (?=[A-Za-z0-9_./(]))*|[0-9]+(?:[KMGT]i|[msh]))\Z"
+    r"(?:[A-Za-z/](?:[A-Za-z0-9_./()=+-]++|:(?=[A-Za-z0-9_./])| (?=[A-Za-z0-9_./(]))*|[0-9]+(?:[KMGT]i|[msh]))\Z"
 )
+"""Without the possessive ``++``, the engine keeps a state for each character of a large base64 value."""
 _KEYWORDS: Final = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 _MAX_KEYWORD_LENGTH: Final = 5
 _UNPRINTABLE: Final = re.compile("[\x7f-\x9f\u2028\u2029\ufeff\ud800-\udfff\ufffe\uffff]")
