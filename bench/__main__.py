@@ -23,6 +23,7 @@ from bench import (
     console_pages,
     database_backup,
     database_restore,
+    large_database,
     listings,
     manifest_apply,
     manifest_export,
@@ -50,6 +51,7 @@ PARTS = (
     "cluster",
     "rebuild",
     "probes",
+    "large",
 )
 LAB_PARTS = ("cluster", "rebuild")
 """These start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
@@ -77,6 +79,7 @@ class Scale:
     quick: bool = False
     kills: int = 20
     """How often the primary is killed to measure the RPO. Each kill takes two minutes; several run at once."""
+    large_database_bytes: int = 5 * 10**9
 
 
 def _choose_scale(arguments: argparse.Namespace) -> Scale:
@@ -91,6 +94,7 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
             volume_files=(1000, 5),
             probe_seconds=3,
             kills=1,
+            large_database_bytes=10**7,
             quick=True,
             idle_timeout=0 if idle_timeout is None else idle_timeout,
         )
@@ -145,6 +149,7 @@ def _run_benchmarks(
         "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds, baseline),
         "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
         "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
+        "large": lambda: large_database.measure(testbed, results, scale.large_database_bytes),
     }
     failed: dict[str, str] = {}
     for part in parts:
@@ -210,6 +215,7 @@ def main() -> int:
             *cluster_backup.figures(results),
             *cluster_restore.figures(results),
             *probes.figures(results),
+            *large_database.figures(results),
         ]
         document = {**_build_report(testbed, results, figures, scale, started), "failed": sorted(failed)}
     print()

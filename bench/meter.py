@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from bench.procfs import machine_cpu_seconds, peak_memory, process_tree, tree_cpu_seconds
+from bench.procfs import machine_cpu_seconds, peak_memory, process_tree, resident_memory, tree_cpu_seconds
 from drkit.common import process
 from drkit.common.errors import DrkitError
 
@@ -54,6 +54,8 @@ class Measurement:
     peaks: Mapping[str, int]
     """Peak memory of each descendant, by program name."""
     output: str = field(default="", repr=False)
+    total_peak: int = 0
+    """The highest sampled sum of the memory of the first program and its descendants, except PostgreSQL servers."""
 
     @property
     def cpu_seconds_per_core(self) -> float:
@@ -81,6 +83,7 @@ class _MemorySampler:
 
     root: int
     own: int = 0
+    total: int = 0
     children: dict[str, int] = field(default_factory=dict)
     _stop: threading.Event = field(default_factory=threading.Event)
 
@@ -96,7 +99,11 @@ class _MemorySampler:
 
     def _watch(self) -> None:
         while not self._stop.wait(_SAMPLING_SECONDS):
-            for member in process_tree(self.root):
+            members = process_tree(self.root)
+            total = sum(resident_memory(member.pid) for member in members if member.name != "postgres")
+            self.total = max(self.total, total)
+
+            for member in members:
                 peak = peak_memory(member.pid)
                 if member.pid == self.root:
                     self.own = max(self.own, peak)
@@ -133,11 +140,14 @@ class Meter:
         os.sync()
         self._wait_until_idle()
         before, machine, started = self._cpu_seconds(), _external_cpu_seconds(), time.monotonic()
-        own_peak, output = 0, ""
+        own_peak = 0
+        total_peak = 0
+        output = ""
         peaks: dict[str, int] = {}
         for job in jobs:
             result = _run_pipeline(job, directory)
             own_peak = max(own_peak, result.own)
+            total_peak = max(total_peak, result.total)
             peaks.update({name: max(peak, peaks.get(name, 0)) for name, peak in result.peaks.items()})
             output += result.output
         seconds = time.monotonic() - started
@@ -145,7 +155,7 @@ class Meter:
         after = self._cpu_seconds()
         cpu_seconds = {name: after[name] - before[name] for name in after}
         background = max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values()))
-        return Measurement(seconds, cpu_seconds, background, own_peak, peaks, output)
+        return Measurement(seconds, cpu_seconds, background, own_peak, peaks, output, total_peak)
 
     def measure_call(self, function: Callable[[], None]) -> Measurement:
         """Measure a function whose child processes exit before it returns. Memory is not measured."""
@@ -188,6 +198,7 @@ def _external_cpu_seconds() -> float:
 @dataclass(frozen=True)
 class _PipelineResult:
     own: int
+    total: int
     peaks: Mapping[str, int]
     output: str
 
@@ -211,7 +222,7 @@ def _run_pipeline(job: Pipeline, directory: Path) -> _PipelineResult:
                 f"{statuses}\n{process.tail(stderr.read().decode(errors='replace'))}"
             )
         output.seek(0)
-        return _PipelineResult(peaks.own, peaks.children, output.read().decode(errors="replace"))
+        return _PipelineResult(peaks.own, peaks.total, peaks.children, output.read().decode(errors="replace"))
 
 
 def _start(

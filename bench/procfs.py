@@ -67,9 +67,18 @@ def peak_memory(pid: int) -> int:
     ``ru_maxrss`` is unsuitable: it is the maximum over a child and all its descendants, and starts at the parent's size
     at the fork.
     """
+    return _memory_field(pid, "VmHWM:")
+
+
+def resident_memory(pid: int) -> int:
+    """Return a process's resident memory in bytes, including what it shares, or 0 if the process has exited."""
+    return _memory_field(pid, "VmRSS:")
+
+
+def _memory_field(pid: int, label: str) -> int:
     try:
         for line in Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace").splitlines():
-            if line.startswith("VmHWM:"):
+            if line.startswith(label):
                 return int(line.split()[1]) * 1024
     except (FileNotFoundError, ProcessLookupError):
         return 0
