@@ -18,6 +18,7 @@ from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.copy_section import CopyConfig
 from drkit.common.errors import NodeUnreachable, VaultConnectionLost, VaultUnreachable, WrongKey
 from drkit.common.progress import PlainReporter
+from drkit.common.state import cache_dir
 from drkit.steps.source_discovery import start_discovery
 from drkit.vault.copies.bucket import LockedBucket
 from drkit.vault.points.archive_reader import checked_blocks
@@ -46,7 +47,12 @@ RESTART = 30
 
 
 @pytest.fixture
-def world(tmp_path: Path, postgres: LabPostgres, database: Callable[..., str]) -> Iterator[EveryKind]:
+def world(
+    tmp_path: Path, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[EveryKind]:
+    downloads = cache_dir()  # the site gets an empty cache
+    monkeypatch.setattr("drkit_lab.packages.cache_dir", lambda: downloads)
+
     with every_kind(tmp_path, postgres, database(), "unused") as created:
         yield created
 

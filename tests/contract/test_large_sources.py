@@ -1,0 +1,104 @@
+"""Every kind of source comes back from real Borg with more data than any buffer in drkit holds."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from drkit.backup.verify_run import VerifyRequest, verify
+from drkit.common.config.sections import LIVE_TARGET
+from drkit.common.progress import PlainReporter
+from drkit.restore import live_changes
+from drkit.restore.extract_files import extract
+from drkit.restore.run import restore
+from drkit.restore.undo_run import undo
+from drkit.sources.kinds import KINDS
+from drkit.steps.request import RestoreRequest
+from drkit.target.admin_api import AdminApi
+from drkit.vault.site import open_site
+from drkit_lab.postgres import LabPostgres
+from tests.support.every_kind import EveryKind, every_kind
+from tests.support.kube.api_server import DEPLOYMENTS, NAMESPACES
+from tests.support.site import PASSPHRASE
+from tests.support.sizes import beyond_buffers, beyond_output_limits, incompressible
+from tests.support.source_contents import WITHOUT_BULK, LiveContent, content_of
+from tests.support.volume_site import NODES
+
+
+@pytest.fixture
+def world(
+    tmp_path: Path, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[EveryKind]:
+    """Yield the site with Borg as its vaults. Its targets are the live cluster and the live database."""
+    live = database()
+    with every_kind(tmp_path, postgres, live, live) as created:
+        monkeypatch.setenv("UNUSED", PASSPHRASE)
+        monkeypatch.setattr(live_changes, "start_discovery", lambda _: created.discovery)
+        monkeypatch.setattr(AdminApi, "reader", lambda _: created.pod)
+        created.site = open_site(created.site.file)
+
+        api = created.pod.memory
+        api.add(NAMESPACES, {"metadata": {"name": "shop"}}, {"metadata": {"name": "docfast"}})
+        api.add(DEPLOYMENTS, {"metadata": {"namespace": "shop", "name": "db"}, "spec": {"replicas": 1}})
+        (node,) = api.objects[NODES.path]
+        node["status"] = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
+        yield created
+
+    with postgres.dsn("postgres").connect() as admin:
+        for (kept,) in admin.execute("select datname from pg_database where datname ^@ 'drkit_before_'").fetchall():
+            admin.execute(f'drop database "{kept}"')
+
+
+def digest(content: bytes) -> str:
+    """Keep pytest from printing the difference of megabytes."""
+    return hashlib.sha256(content).hexdigest()
+
+
+def cases() -> Iterator[object]:
+    for kind in KINDS:
+        if kind not in WITHOUT_BULK:
+            # The API in memory parses and validates each object, which takes too long for CI.
+            yield pytest.param(
+                kind, beyond_buffers, marks=pytest.mark.hours if kind == "manifests" else pytest.mark.slow
+            )
+
+    for kind in ("datastore", "command"):  # one from a node, and one from a pod
+        yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)
+
+
+@pytest.mark.parametrize(("kind", "size"), list(cases()))
+def test_large_source_comes_back(world: EveryKind, kind: str, size: Callable[[], int]) -> None:
+    example = world.examples[kind]
+    content = content_of(world, kind)
+    original = incompressible(size())
+    content.write(original)
+
+    companions = ["globals/shop"] if kind == "database" else []
+    assert world.back_up(world.sources(example.source, *companions)).complete
+    assert verify(world.site, VerifyRequest(point="latest", deep=True), PlainReporter()).verified
+
+    if not isinstance(content, LiveContent):
+        request = RestoreRequest(only=(example.source,))
+        (extracted,) = extract(world.site, request, world.directory / "extracted", PlainReporter()).files
+        assert digest(content.read(extracted)) == digest(original)
+        return
+
+    selector = content.selector or example.source
+    content.lose()
+    request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare", only=(selector,))
+    assert restore(world.site, request, print, PlainReporter()).verified
+    assert digest(content.read()) == digest(original)
+
+    mistake = incompressible(size(), seed=1)
+    content.write(mistake)
+    request = RestoreRequest(target=LIVE_TARGET, is_undo=True, only=(selector,))
+    undone = undo(world.site, request, print, PlainReporter())
+    assert digest(content.read()) == digest(original)
+
+    _program, _command, *selectors, _option, point = shlex.split(undone.revert)
+    undo(world.site, request.replace(only=tuple(selectors), point=point), print, PlainReporter())
+    assert digest(content.read()) == digest(mistake)
