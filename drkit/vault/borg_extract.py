@@ -53,7 +53,7 @@ class Extraction:
                 block = self._output.read(size, timeout=self._timeout)
         except TimeoutError as timeout:
             message = f"vault {self._vault}: no data received for {self._timeout:.0f} s"
-            raise errors.VaultConnectionLost(message) from timeout
+            raise errors.VaultConnectionLost(message, final=True) from timeout
         self._timeout = STALL_SECONDS
         if not block:
             self._require_success()
