@@ -183,7 +183,8 @@ class VaultWriter:
             self._reporter.note(f"{self._label(source)}: {message}")
 
         try:
-            retry(partial(self._back_up, position), partial(self._backoff_for, source), report=note)
+            with self._reporter.task(self._label(source)) as task:
+                retry(partial(self._back_up, position, task), partial(self._backoff_for, source), report=note)
             self._previous_has_failed = False
         except _SOURCE_ERRORS as error:
             if isinstance(error, SourceFailed) and (reason := _reason_to_omit(source)):
@@ -201,20 +202,19 @@ class VaultWriter:
             return None
         return source_backoff(error, follows_failure=self._previous_has_failed)
 
-    def _back_up(self, position: int) -> None:
+    def _back_up(self, position: int, task: Task) -> None:
         source = self._sources[position]
         name = self._own_archive_name(source)
         if name in self._maybe_committed:
             self.vault.delete([name])
             self._maybe_committed.remove(name)
 
-        with self._reporter.task(self._label(source)) as task:
-            opened = self._opener.open(position)
-            if isinstance(opened, LargeSource):
-                self._entries[source.name] = self._store_large(position, opened, task)
-            else:
-                task.update(len(opened.content))
-                self._unstored.append(opened)
+        opened = self._opener.open(position)
+        if isinstance(opened, LargeSource):
+            self._entries[source.name] = self._store_large(position, opened, task)
+        else:
+            task.update(len(opened.content))
+            self._unstored.append(opened)
 
     def _store_large(self, position: int, large: LargeSource, task: Task) -> SourceEntry:
         def progress(count: int) -> None:
@@ -249,7 +249,9 @@ class VaultWriter:
         by_path = {f"{archive_names.slug(small.source.name)}/{small.source.file_name}": small for small in sources}
         files = {path: small.content for path, small in by_path.items()}
         try:
-            stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
+            with self._reporter.task(f"storing small sources in vault {self.vault.name}") as task:
+                stored = retry(partial(self._store_files, files), source_backoff, report=self._reporter.note)
+                task.update(sum(map(len, files.values())))
         except DrkitError as error:
             self._give_up_vault(error)
             return
@@ -269,10 +271,8 @@ class VaultWriter:
     def _store_files(self, files: Mapping[str, bytes]) -> StoredFiles:
         name = self._shared_archive_name()
         self._shared_number += 1  # even after a failure, because the connection may be lost after the commit
-        with self._reporter.task(f"storing small sources in vault {self.vault.name}") as task:
-            stored = self.vault.store_files(name, files)
-            self.archives.append(name)
-            task.update(sum(map(len, files.values())))
+        stored = self.vault.store_files(name, files)
+        self.archives.append(name)
         return stored
 
     def _describe(self, source: Source, details: dict[str, Any], started: datetime, ended: datetime) -> SourceEntry:

@@ -14,7 +14,7 @@ from drkit.backup.source_retries import source_backoff
 from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
-from drkit.common.progress import Reporter
+from drkit.common.progress import Reporter, Task
 from drkit.common.retries import (
     INTERRUPTION,
     Backoff,
@@ -78,7 +78,8 @@ class Transfers:
         for vault, repository in repositories.items():
             started = self._clock.now()
             try:
-                transfer = self._transfer_with_retries(source, vault, repository)
+                with self._reporter.task(_label(source, vault)) as task:
+                    transfer = self._transfer_with_retries(source, vault, repository, task)
             except DrkitError as error:
                 self._results[source.name, vault] = _failed(source, error)
             else:
@@ -91,7 +92,7 @@ class Transfers:
                     ended=self._clock.now(),
                 )
 
-    def _transfer_with_retries(self, source: Source, vault: str, repository: str) -> Transfer:
+    def _transfer_with_retries(self, source: Source, vault: str, repository: str, task: Task) -> Transfer:
         was_interrupted = False
         stable_attempts = 0
 
@@ -99,7 +100,7 @@ class Transfers:
             nonlocal was_interrupted, stable_attempts
             started = self._clock.monotonic()
             try:
-                return self._transfer(source, vault, repository)
+                return self._transfer(source, vault, repository, task)
             except (SourceInterrupted, VaultConnectionLost):
                 was_interrupted = True
                 if self._clock.monotonic() - started > _STABLE_SECONDS:
@@ -114,14 +115,10 @@ class Transfers:
 
         return retry(attempt, backoff_for, report=note, progress=lambda: stable_attempts)
 
-    def _transfer(self, source: Source, vault: str, name: str) -> Transfer:
+    def _transfer(self, source: Source, vault: str, name: str, task: Task) -> Transfer:
         assert isinstance(source, LinkedSource)  # noqa: S101 - start_transfers selects them
         config, repository = self._site.config, self._site.vaults[vault].linked(name)
-        label = f"transferring {source.name}" + (f" to vault {vault}" if len(source.vaults) > 1 else "")
-        with (
-            acquire_vault_lock(repository, label, config.vaults[vault].lock_wait, self._reporter),
-            self._reporter.task(label) as task,
-        ):
+        with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):
             call = TransferCall(
                 config=config,
                 clock=self._clock,
@@ -171,6 +168,10 @@ def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
         yield
     finally:
         semaphore.release()
+
+
+def _label(source: Source, vault: str) -> str:
+    return f"transferring {source.name}" + (f" to vault {vault}" if len(source.vaults) > 1 else "")
 
 
 def _failed(source: Source, error: DrkitError) -> Source:

@@ -149,7 +149,9 @@ def test_truncate_during_a_mariadb_dump(world: EveryKind, capsys: pytest.Capture
         assert backup.result().complete
 
     reason = "Table definition has changed, please retry transaction when dumping table `render_cache`; retrying"
-    assert reason in capsys.readouterr().err
+    output = capsys.readouterr().err
+    assert reason in output
+    assert "failed" not in output
 
 
 def test_storage_box_that_drops_connections(
