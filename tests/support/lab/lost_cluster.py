@@ -155,12 +155,16 @@ def spare_machines(
     names: tuple[str, ...] = SPARES,
     *,
     workload: bool = True,
+    images: Path | None = None,
 ) -> Iterator[list[str]]:
     """Create machines, write their host keys to ``known_hosts`` and yield their addresses.
 
     With ``workload``, the sample workload's images are copied to each machine.
+    The archive ``images`` replaces them.
     """
-    hosts = [_create_spare(engine, topology, lab, name, workload=workload) for name in names]
+    if workload and images is None:
+        images = workload_images(engine, lab)
+    hosts = [_create_spare(engine, topology, lab, name, images) for name in names]
     try:
         addresses = [running_lab.container_address(host, topology) for host in hosts]
         keys = [running_lab.wait_for_ssh(host, address) for host, address in zip(hosts, addresses, strict=True)]
@@ -171,9 +175,8 @@ def spare_machines(
             host.remove(force=True, v=True)
 
 
-def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: str, *, workload: bool) -> Any:
+def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: str, images: Path | None) -> Any:
     key = Path(lab["ssh"]["key"]).with_suffix(".pub").read_text()
-    images = workload_images(engine, lab) if workload else None
     spec = running_lab.ExtraNode(name, uuid.uuid4().hex[:8], (key,), images=images)
     container = running_lab.create_node(engine, topology, spec, PlainReporter())
     running_lab.power_on(container)
@@ -222,9 +225,9 @@ def render_config(lab: Lab, spares: list[str]) -> str:
         f"  cluster: {{url: other, {vault}}}",
     ]
     if spares:
-        server, agent = ([f"{{name: {name}, address: {at}}}"] for name, at in zip(SPARES, spares, strict=True))
+        server, *agents = (f"{{name: {name}, address: {at}}}" for name, at in zip(SPARES, spares, strict=False))
         lines.append(
-            f"targets: {{spare: {{provider: ssh, servers: [{server[0]}], agents: [{agent[0]}], "
+            f"targets: {{spare: {{provider: ssh, servers: [{server}], agents: [{', '.join(agents)}], "
             f"ssh: {{{ssh}, known_hosts: spare_hosts}}}}}}"
         )
     return "\n".join([*lines, ""])
