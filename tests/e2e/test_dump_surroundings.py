@@ -317,8 +317,11 @@ def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_pa
     with start_server(lab_directory, versions.DEFAULT, **settings) as server:
         server.create("""create extension pg_cron; create table tick ();
             select cron.schedule('* * * * *', 'insert into public.tick default values')""")
-        backup, access = back_up(server.access(), tmp_path), server.access()
-        server.clear()
+        backup = back_up(server.access(), tmp_path)
+
+    # Dropping the database would end the scheduler, which pg_cron 1.4 does not start again.
+    with start_server(lab_directory, versions.DEFAULT, **settings) as server:
+        access = server.access()
         assert backup.load(access).refused == server.sql("table cron.job") == []
         assert load_and_verify.verify_database(backup.target(access)) == []
         restored = server.sql("select count(*) from tick")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from drkit.cluster.sql.connection import parse_dsn
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.restore.restore_roles import create_roles
@@ -77,6 +78,9 @@ def test_database_needs_the_roles_that_read_all_data(source: CaseServer, tmp_pat
 def test_timeout_of_one_database_does_not_cost_the_roles(target: CaseServer) -> None:
     target.sql("".join(f"create role user{number};" for number in range(2000)))
     target.sql(f"alter database {NAME} set statement_timeout = 1")
-    dumped = roles.dump_globals(target.postgres.dsn(NAME), target.postgres.major, (), role="none")
+    dsn = parse_dsn(target.postgres.address(NAME), "dsn")
+    dsn.connect().close()
+
+    dumped = roles.dump_globals(dsn, target.postgres.major, (), role="none")
     assert dumped.passwords
     assert b"CREATE ROLE user1999;" in dumped.sql

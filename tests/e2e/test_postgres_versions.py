@@ -83,7 +83,7 @@ def test_undo_from_the_wal_and_from_a_dump(lab_directory: Path, tmp_path: Path, 
     with start_server(lab_directory, major, max_slot_wal_keep_size="1GB") as server:
         server.create(_PLACES)
         site = Site(tmp_path, server.postgres, forked=True)
-        site.write({"shop": NAME})
+        site.write({"shop": NAME}, extra_yaml=f"postgresql: {{bin_dirs: [{server.postgres.bin_dir}]}}")
         site.config.write_text(site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true"))
         site.run("backup")
         (first,) = site.points()

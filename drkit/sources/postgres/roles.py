@@ -33,6 +33,8 @@ _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|
 def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> RoleDump:
     """Dump roles, memberships and settings, with password hashes if the user may read them.
 
+    The database's stored timeouts are overridden only if ``dsn`` has connected before; see ``Dsn.for_programs``.
+
     Raises:
         SourceFailed: pg_dumpall failed even without passwords.
         PreflightFailed: no compatible pg_dumpall is installed.

@@ -15,6 +15,8 @@ from drkit.cluster.sql.connection import parse_dsn
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.programs import client_major
+from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.load.load_dump import LoadResult
 from drkit.sources.postgres.restore import load_and_verify, restore_roles, target_database
@@ -138,4 +140,7 @@ def assert_reported(items: list[Any], patterns: list[str]) -> None:
 
 def verify_deep(backup: CaseBackup, **settings: Any) -> ContentReport:
     """Restore the backup into a scratch server."""
+    if not settings:  # the machine may have the same version without the extensions
+        settings = {"bin_dirs": [str(versions.bin_dir(client_major(DumpDetails.of(backup.entry))))]}
+
     return verify_source(backup.origin.vault, backup.entry, postgresql=settings)
