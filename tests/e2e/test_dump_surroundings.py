@@ -229,6 +229,17 @@ def test_failed_backup_names_the_next_step(source: CaseServer, tmp_path: Path, s
     assert hint in failed.value.hint
 
 
+def test_long_query_does_not_displace_the_reason(source: CaseServer, tmp_path: Path) -> None:
+    """Without the library of a column's type, such as PostGIS, one of pg_dump's longest queries fails."""
+    source.create("""create table word (spelling varchar(9));
+        create function broken(int) returns cstring language internal as 'varchartypmodout';
+        update pg_proc set prosrc = 'absent' where proname = 'broken';
+        update pg_type set typmodout = 'broken' where typname = 'varchar'""")
+
+    with pytest.raises(SourceFailed, match="ERROR:  internal function"):
+        back_up(source.access(), tmp_path)
+
+
 def test_unusable_target_is_explained(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
     source.create("create table a ()")
     target.create("revoke all on schema public from public")

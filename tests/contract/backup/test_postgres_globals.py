@@ -28,7 +28,7 @@ def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, un
         (message,) = stream.details()["warnings"]
     assert "passwords" in message
     with GlobalsSource("globals/shop", (postgres.dsn("postgres"),), ()).open() as stream:
-        assert "warnings" not in stream.details()
+        assert stream.details()["warnings"] == []
 
 
 def test_deep_verification_loads_the_roles(site: Site, small_database: str, unprivileged_user: str) -> None:

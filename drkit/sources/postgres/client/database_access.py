@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
 from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
+from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace
@@ -258,7 +259,9 @@ class LocalDumpProcess:
         status = self._child.wait()
         if status != 0:
             outcome = "was killed" if status < 0 else f"ended with status {status}"
-            raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{process.tail(self._stderr.text())}")
+            # A quoted query may have so many lines that it would displace the server's reason.
+            reasons = process.tail(public_messages(self._stderr.text()))
+            raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{reasons}")
 
 
 class DatabaseServer(Protocol):
