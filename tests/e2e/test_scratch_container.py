@@ -69,7 +69,7 @@ def test_deep_verification_falls_back_to_a_container(
     _hide(private_site, hidden)
     child = private_site.start("verify", "--deep", "--json", "--verbose")
     result = finish(child)
-    assert result.status == 0, result
+    assert result.status == 0, result.out
     assert result.json()["verified"] is True
     assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in result.err
     assert private_site.points()[0]["verified"]["level"] == "restored"

@@ -170,7 +170,9 @@ class EntryAdapter:
         """Load rows frozen, which speeds up the load and the index builds."""
         name = self._plain_tables.get(self._toc.name(entry))
         if self._toc.name(entry) not in self._tables:
-            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=self._prepared_extensions)
+            # TimescaleDB's rows are its own catalog, which the dump's must replace.
+            keep = sorted(self._prepared_extensions.keys() - {"timescaledb"})
+            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=keep)
             return self._toc.encode(delete) + entry.copy
         if name is None or not freeze:
             return entry.copy
