@@ -25,6 +25,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         recorder.start(context)
 
 
-def pytest_unconfigure() -> None:
-    """Keep a later process with the same id from being measured."""
+def pytest_sessionfinish() -> None:
+    """Write the record now, because xdist kills a worker that is slow to exit."""
+    recorder.stop()
     _CURRENT_TEST.unlink(missing_ok=True)

@@ -87,7 +87,8 @@ def _restart_after_fork() -> None:
         start_in_subprocess()
 
 
-def _save() -> None:
+def stop() -> None:
+    """Stop recording, and write the record."""
     if not _measurements:
         return
 
@@ -101,4 +102,4 @@ def _save() -> None:
 
 
 os.register_at_fork(after_in_child=_restart_after_fork)
-atexit.register(_save)
+atexit.register(stop)
