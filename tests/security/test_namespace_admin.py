@@ -247,7 +247,8 @@ class TwoTenants:
         ("psql", "echo garbage", "malformed"),
         ("psql", "echo 1", "malformed"),
         ("psql", "head -c 20000000 /dev/zero && echo", "more than"),
-        ("pg_dumpall", "head -c 20000000 /dev/zero", "more than"),
+        ("pg_dumpall", "yes 'CREATE ROLE another;'", "printed more than"),
+        ("pg_dumpall", "cat /dev/zero", "took more than"),
     ],
 )
 def test_hostile_pod_does_not_stop_other_backups(
@@ -257,6 +258,8 @@ def test_hostile_pod_does_not_stop_other_backups(
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
     monkeypatch.setattr("drkit.cluster.sql.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
+    monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SCRIPT_BYTES", 100_000)
+    monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SECONDS", 5)
     site.write(
         {},
         extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}",

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import re
+import select
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import partial
 
 from drkit.common.errors import SourceFailed
 from drkit.common.text_format import join_truncated
@@ -18,6 +19,8 @@ from drkit.common.text_format import join_truncated
 MAX_SETTING_BYTES = 128 * 1024
 """Enough for a search path with thousands of schemas."""
 MAX_SCRIPT_BYTES = 64 * 1024**2
+MAX_SECONDS = 120.0
+"""Long statements do not count toward the size, so only this limit ends a statement that never ends."""
 
 _SHORT_STATEMENT_BYTES = 1024
 _ROOM_FOR_LONG_STATEMENTS = MAX_SCRIPT_BYTES // 8
@@ -27,7 +30,7 @@ _SHOWN_BYTES = 200
 _MAX_LISTED = 10
 _COMMENT_STARTS = (b"-", b"\\")
 # pg_dumpall doubles a quote inside quotes, also in E'…'.
-_QUOTED = re.compile(rb"""(?:[^'"]++|'[^']*+'|"[^"]*+")*+(?P<open>['"]?)""")
+_QUOTED = re.compile(rb"""(?>[^'"]++|'[^']*+'|"[^"]*+")*+(?P<open>['"]?)""")
 _SUBJECT = re.compile(rb"""(?:"[^"]*"|[^'"])*""")
 
 
@@ -56,12 +59,13 @@ def read_role_script(fd: int, *, passwords: bool) -> RoleDump:
     """Read the output of ``pg_dumpall --globals-only`` to its end.
 
     Raises:
-        SourceFailed: the script exceeds ``MAX_SCRIPT_BYTES`` even without its long statements.
+        SourceFailed: the script exceeds ``MAX_SCRIPT_BYTES`` even without its long statements, or has not ended
+            after ``MAX_SECONDS``.
     """
     script = bytearray()
     left_out: list[str] = []
 
-    for statement in _statements(iter(partial(os.read, fd, _BLOCK_BYTES), b"")):
+    for statement in _statements(_read_blocks(fd)):
         limit = MAX_SETTING_BYTES if len(script) < _ROOM_FOR_LONG_STATEMENTS else _SHORT_STATEMENT_BYTES
         if len(statement) <= limit:
             script += statement
@@ -75,6 +79,25 @@ def read_role_script(fd: int, *, passwords: bool) -> RoleDump:
             )
 
     return RoleDump(sql=bytes(script), passwords=passwords, left_out=tuple(left_out))
+
+
+def _read_blocks(fd: int) -> Iterator[bytes]:
+    deadline = time.monotonic() + MAX_SECONDS
+    readable = select.poll()
+    readable.register(fd, select.POLLIN)
+
+    while True:
+        seconds_left = deadline - time.monotonic()
+        if seconds_left <= 0 or not readable.poll(seconds_left * 1000):
+            raise SourceFailed(
+                f"pg_dumpall took more than {MAX_SECONDS:.0f} s to print the roles",
+                "look for a lock on pg_authid, and for very long values in pg_db_role_setting",
+            )
+
+        block = os.read(fd, _BLOCK_BYTES)
+        if not block:
+            return
+        yield block
 
 
 def _statements(blocks: Iterable[bytes]) -> Iterator[bytes]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from pathlib import Path
@@ -16,7 +15,6 @@ from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
-_TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).
 _IDENTIFIER = r'("(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
 _ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
@@ -64,17 +62,14 @@ def _run_dumpall(dsn: Dsn, argv: Sequence[str], *, passwords: bool) -> RoleDump:
     assert child.stdout is not None  # noqa: S101 - spawn's default is a pipe
     assert child.stderr is not None  # noqa: S101 - as above
     errors = process.TailReader(child.stderr)
-    deadline = threading.Timer(_TIMEOUT_SECONDS, child.kill)
-    deadline.start()
     try:
         roles = read_role_script(child.stdout.fileno(), passwords=passwords)
         status = child.wait()
     finally:
-        deadline.cancel()
         process.stop(child)
 
     if status < 0:
-        raise SourceFailed(f"{dsn.display_name}: pg_dumpall was killed, or took more than {_TIMEOUT_SECONDS:.0f} s")
+        raise SourceFailed(f"{dsn.display_name}: pg_dumpall was killed")
     if status != 0:
         reason = process.tail(public_messages(errors.text()))
         raise SourceFailed(f"{dsn.display_name}: pg_dumpall ended with status {status}\n{reason}")
