@@ -2,12 +2,15 @@
 
 import ast
 import dataclasses
+import io
 import re
 from collections import defaultdict
+from contextlib import redirect_stdout
 from graphlib import TopologicalSorter
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import grimp
 import pytest
@@ -107,3 +110,36 @@ def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType
     }
     assert is_keyword_only["drkit.steps.step.StepCall.is_retry"]
     assert [name for name, keyword_only in is_keyword_only.items() if not keyword_only] == []
+
+
+def _has_unsafe_repeat(pattern: re.Pattern[Any]) -> bool:
+    """Return whether a possessive quantifier follows a group that is not atomic."""
+    tree = io.StringIO()
+    with redirect_stdout(tree):
+        re.compile(pattern.pattern, pattern.flags | re.DEBUG)
+
+    # The tree has one operation on each line, indented by two spaces for each level.
+    repeats = re.finditer(r"^( *)POSSESSIVE_REPEAT .*\n(?=((?:\1  .*\n)+))", tree.getvalue(), re.MULTILINE)
+    for repeat in repeats:
+        indent, body = repeat.groups()
+        operations = " ".join(re.findall(rf"^{indent}  (\w+)", body, re.MULTILINE))
+        if operations not in {"ATOMIC_GROUP", "ANY", "IN", "LITERAL", "NOT_LITERAL"}:
+            return True
+    return False
+
+
+def test_possessive_groups_are_atomic(modules: list[ModuleType]) -> None:
+    """Before 3.11.5, as on Debian 12, ``(?:ab)*+`` consumes a failed repetition (CPython issue 106052).
+
+    ``(?>ab)*+`` means the same, and is right in every version.
+    """
+    assert _has_unsafe_repeat(re.compile(r"(?:ab)*+"))
+    assert not _has_unsafe_repeat(re.compile(r"(?>ab)*+"))
+
+    unsafe = [
+        f"{module.__name__}.{name}"
+        for module in modules
+        for name, value in vars(module).items()
+        if isinstance(value, re.Pattern) and _has_unsafe_repeat(value)
+    ]
+    assert unsafe == []

@@ -48,7 +48,7 @@ _SERVER_LOST = re.compile(
     r"|in a read-only transaction"  # the server was demoted, or its role is undecided
     r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
 )
-_QUOTED = re.compile(r"""\b[Ee]'(?:[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
+_QUOTED = re.compile(r"""\b[Ee]'(?>[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
 _PSQL_HAZARD = re.compile(r"""[\\'"$;]|--|/\*|:(LAST_ERROR|DBNAME)""")
 """Outside quotes, these could make psql run a meta-command or wait for more input. pg_dump never prints them."""
 _IDENTIFIER = re.compile(r'"((?:[^"]|"")*)"|([^\s.,"]+)')

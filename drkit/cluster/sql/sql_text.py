@@ -8,8 +8,8 @@ from drkit.common.disclosure.hidden_values import HIDDEN, SYSTEM_ERRORS, show_on
 
 _QUOTED_IN_STATEMENT = re.compile(
     r"""
-      (?P<name> "[^"]*" | '(?:[^']|'')*+'::reg(?:class|config|type|proc)\b )
-    | (?:\bE)? '(?:[^']|'')*+'?                           # pg_dump doubles each quote, also in an escape string
+      (?P<name> "[^"]*" | '(?>[^']|'')*+'::reg(?:class|config|type|proc)\b )
+    | (?:\bE)? '(?>[^']|'')*+'?                           # pg_dump doubles each quote, also in an escape string
     | (?<![\w$]) (?P<tag>\$\w*\$) .*? (?:(?P=tag)|\Z)
     """,
     re.VERBOSE | re.DOTALL,

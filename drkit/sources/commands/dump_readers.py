@@ -22,9 +22,9 @@ END_OF_BLOCK = b"\xff\xff\xff\xff"
 _BLOCK = 1024 * 1024
 _MAX_TABLES, _MAX_NAME = 20_000, 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
-_IDENTIFIER = rb"`(?:[^`]|``)++`"
-_INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
-_COPY = re.compile(rb'COPY ((?:"[^"]*+"|[^" ])++) ')
+_IDENTIFIER = rb"`(?>[^`]|``)++`"
+_INSERT = re.compile(rb"INSERT INTO %b (?:\((?>%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
+_COPY = re.compile(rb'COPY ((?>"[^"]*+"|[^" ])++) ')
 NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
 _DROP = re.compile(
     rb"\x02op\0.{4}c\0\x02ns\0.{4}([^\0.]+\.)\$cmd\0\x05ui\0.{21}\x03o\0.{4}\x02drop\0.{4}([^\0]+)", re.DOTALL

@@ -51,7 +51,7 @@ _NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
 _GRANTED_LARGE_OBJECT = re.compile(rb'(?P<role>"[^"]*")|LARGE OBJECT \d+')
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
 _CREATE_DOMAIN = re.compile(r'CREATE DOMAIN ((?:"[^"]*"|[^" ])+) AS ')
-_NAME_AND_TYPE = r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)'
+_NAME_AND_TYPE = r'((?>"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)'
 _GENERATED_COLUMN = re.compile(rf"{_NAME_AND_TYPE} GENERATED ALWAYS AS \(")
 _COLUMN_DEFAULT = re.compile(
     rf"{_NAME_AND_TYPE} DEFAULT (.*?)"

@@ -17,7 +17,7 @@ _TOKEN = re.compile(
     | "[^"]*"
     | (?P<planned>GENERATED[ ]ALWAYS[ ]AS[ ]\(|\nPARTITION[ ]BY[ ])
     | (?P<literal>%(text)s)(?:::(?P<type>%(name)s(?:\.%(name)s)?))?"""
-    % {b"name": rb'(?:(?:"[^"]*")++|\w++)', b"text": rb"(?:'[^']*')++"},
+    % {b"name": rb'(?:(?>"[^"]*")++|\w++)', b"text": rb"(?>'[^']*')++"},
     re.VERBOSE | re.DOTALL,
 )
 _TRUSTED_LANGUAGE = re.compile(rb'\n    LANGUAGE "?(sql|plpgsql)\b')
