@@ -53,7 +53,7 @@ def servers(lab_directory: Path) -> Iterator[Servers]:
 
 
 @pytest.mark.parametrize(("major", "case"), _MATRIX)
-def test_case_is_restored(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
+def test_hard_dump_is_restored(servers: Servers, tmp_path: Path, major: int, case: str) -> None:
     source, target = servers[major]
     assert_restored(case, source, target, tmp_path, route="dsn", exists=False)
 
