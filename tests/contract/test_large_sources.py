@@ -1,4 +1,4 @@
-"""Sources come back from real Borg with more data than any buffer in drkit holds."""
+"""Every kind of source comes back from real Borg with more data than any buffer in drkit holds."""
 
 from __future__ import annotations
 
@@ -60,9 +60,11 @@ def digest(content: bytes) -> str:
 
 def cases() -> Iterator[object]:
     for kind in KINDS:
-        # Objects of this size take several minutes of CPU time.
-        if kind not in {*WITHOUT_BULK, "manifests"}:
-            yield pytest.param(kind, beyond_buffers, marks=pytest.mark.slow)
+        if kind not in WITHOUT_BULK:
+            # The API in memory parses and validates each object, which takes too long for CI.
+            yield pytest.param(
+                kind, beyond_buffers, marks=pytest.mark.hours if kind == "manifests" else pytest.mark.slow
+            )
 
     for kind in ("datastore", "command"):  # one from a node, and one from a pod
         yield pytest.param(kind, beyond_output_limits, marks=pytest.mark.hours)
@@ -85,7 +87,7 @@ def test_large_source_comes_back(world: EveryKind, kind: str, size: Callable[[],
         assert digest(content.read(extracted)) == digest(original)
         return
 
-    selector = example.source
+    selector = content.selector or example.source
     content.lose()
     request = RestoreRequest(target="new" if KINDS[kind].needs_cluster else "spare", only=(selector,))
     assert restore(world.site, request, print, PlainReporter()).verified

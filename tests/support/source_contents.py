@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import gzip
 import io
 import shutil
@@ -13,21 +14,24 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.every_kind import IMAGE, SERVER, EveryKind
+from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES
 from tests.support.kube.command_pod import PODS
 from tests.support.oci_images import ImageBlobs, running_pod, write_containerd
 
 WITHOUT_BULK = ("topology", "globals")
 """These kinds describe machines and roles. They hold no data of an application."""
 _ROW_BYTES = 512 * 1024
+"""Fits into a ConfigMap."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LiveContent:
-    """Content that can be restored into a running cluster."""
+    """Content that can be restored into a running cluster. ``selector`` names it, if its source's name does not."""
 
     write: Callable[[bytes], object]
     read: Callable[[], bytes]
     lose: Callable[[], object]
+    selector: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +49,7 @@ def content_of(world: EveryKind, kind: str) -> LiveContent | MachineContent:
         "server-files": _in_node_file(world, f"{SERVER}/manifests/chart.tgz"),
         "etcd-host": _in_node_file(world, "/srv/bin/etcdutl"),
         "images": _in_image(world),
+        "manifests": _in_config_maps(world),
         "database": _in_postgres(world),
         "volumes": _in_file(world.volume / "invoice"),
         "command": _in_sqlite(world.directory / "app.db"),
@@ -95,6 +100,25 @@ def _in_sqlite(file: Path) -> LiveContent:
         read=lambda: _read_sqlite(file, "select data from bulk order by start"),
         lose=lambda: file.write_bytes(b""),
     )
+
+
+def _in_config_maps(world: EveryKind) -> LiveContent:
+    api = world.pod.memory
+
+    def write(content: bytes) -> None:
+        api.objects[NAMESPACES.path] = []
+        api.objects[CONFIG_MAPS.path] = []
+        api.add(NAMESPACES, {"metadata": {"name": "bulk"}})
+        for start, data in _rows(content):
+            metadata = {"namespace": "bulk", "name": f"part-{start:010}"}
+            api.add(CONFIG_MAPS, {"metadata": metadata, "binaryData": {"part": base64.b64encode(data).decode()}})
+
+    def read() -> bytes:
+        parts = [item for item in api.objects[CONFIG_MAPS.path] if item["metadata"]["namespace"] == "bulk"]
+        parts.sort(key=lambda item: item["metadata"]["name"])
+        return b"".join(base64.b64decode(item["binaryData"]["part"]) for item in parts)
+
+    return LiveContent(write=write, read=read, lose=lambda: write(b""), selector="namespace/bulk")
 
 
 def _in_datastore(world: EveryKind) -> MachineContent:

@@ -91,7 +91,7 @@ class MemoryObjects:
 
     def apply(self, kind: Resource, key: tuple[str, str], query: dict[str, str], body: bytes) -> ApiResponse:
         """Perform a server-side apply, tracking field ownership if ``fields`` is set."""
-        applied: Object = yaml.safe_load(body)
+        applied: Object = yaml.load(body, yaml.CSafeLoader)
         if key_of(applied) != key:
             return 400, JSON, failure(400, "the name of the object does not match the name on the URL")
         current = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
