@@ -8,7 +8,11 @@ permissions:
 jobs:
   test-hours:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -16,4 +20,4 @@ jobs:
       - run: sudo modprobe --all vxlan wireguard # for test_pod_networks.py
       - uses: ./.github/actions/in-debian
         with:
-          command: make test-hours PYTEST_ARGS=--no-skips
+          command: make test-hours PYTEST_ARGS='--no-skips --shard=${{ matrix.shard }}/${{ strategy.job-total }}'

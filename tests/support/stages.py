@@ -28,9 +28,18 @@ def not_applicable(reason: str) -> NoReturn:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stage", choices=STAGES, help="run only the tests of this stage")
+    parser.addoption("--shard", type=_parse_shard, metavar="I/N", help="run only one of N shares of the stage's files")
     parser.addoption("--no-docker", action="store_true", help="skip the tests that need a Docker engine")
     parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
     parser.addoption("--passed", type=Path, metavar="FILE", help="record passed tests, and omit those already recorded")
+
+
+def _parse_shard(text: str) -> tuple[int, int]:
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise ValueError(text)
+
+    return number, count
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,9 +49,17 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(NoSkips())
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.stage:
         _select(config, items, [item for item in items if stage_of(item) == config.option.stage])
+
+    if config.option.shard:
+        number, count = config.option.shard
+        # The tests of one file may share a lab, so they stay together.
+        files = sorted({item.path for item in items})
+        own_files = set(files[number - 1 :: count])
+        _select(config, items, [item for item in items if item.path in own_files])
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
