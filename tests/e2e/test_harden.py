@@ -146,7 +146,8 @@ def hardener(lab: Lab, lab_user: LabUser, k3s_stand_in: None) -> Iterator[Harden
 
 
 def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Hardener) -> None:
-    assert hardener.run()[0] == 0
+    status, (applied,) = hardener.run()
+    assert (status, applied["state"]) == (0, "applied")
     assert hardener.period() == DECLARED_PERIOD
     assert hardener.run("--plan")[0] == 0
     hardener.upgrade()
@@ -155,18 +156,11 @@ def test_patch_reverted_by_an_upgrade_is_detected_and_reapplied(hardener: Harden
     assert (status, planned["state"]) == (23, "drifted")
     assert [field["path"].rpartition(".")[2] for field in planned["change"]["fields"]] == ["periodSeconds"]
     assert hardener.period() == PACKAGED_PERIOD
-    status, (applied,) = hardener.run()
-    assert (status, applied["state"]) == (0, "applied")
-    assert hardener.period() == DECLARED_PERIOD
-    assert hardener.run("--plan")[0] == 0
 
-
-def test_scheduler_reapplies_a_patch_reverted_by_an_upgrade(hardener: Hardener) -> None:
     hardener.declare(f'{PATCH}schedule: {{harden: "* * * * *", prune: null, verify: null, verify_deep: null}}\n')
-    hardener.upgrade()
-    until(lambda: (hardener.period(), hardener.packaged_by()) == (PACKAGED_PERIOD, NEW_RELEASE), 180, every=1)
     with hardener.scheduler():
         until(lambda: hardener.period() == DECLARED_PERIOD, 180, every=1)
+    assert hardener.run("--plan")[0] == 0
 
 
 def test_owned_addon_survives_an_upgrade(hardener: Hardener) -> None:

@@ -17,18 +17,17 @@ Record = Callable[[str, object], None]
 pytestmark = [pytest.mark.docker, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
-@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.hours)])
 def test_rehearsal_restores_the_application_and_reports_every_step(
-    lab_user: LabUser, docker_engine: DockerClient, mode: str, record_testsuite_property: Record
+    lab_user: LabUser, docker_engine: DockerClient, record_testsuite_property: Record
 ) -> None:
-    name = f"{lab_user.prefix}-{mode}"
+    name = f"{lab_user.prefix}-rehearsal"
     try:
-        report: dict[str, Any] = lab_user.run("rehearse", "--mode", mode, "--json", name=name).json()
+        report: dict[str, Any] = lab_user.run("rehearse", "--mode", "etcd", "--json", name=name).json()
     finally:
         lab_user.run("down", name=name)
     assert report["verified"] is True
     assert not report["differing_objects"], report["warnings"]
-    assert report["mode"] == mode
+    assert report["mode"] == "etcd"
     assert report["point"]
     assert {site["health"] for site in report["sites"].values()} == {200}
     assert all(site["present"] == site["documents"] > 0 for site in report["sites"].values())
@@ -36,16 +35,19 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert "<html" in Path(report["report"]).read_text()[:500]
     assert containers.container_states(docker_engine, name) == {}
-    record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])
+    record_testsuite_property("seconds of a restore", report["rto_seconds"])
 
 
-@pytest.mark.hours  # in CI, test_chart_life restores a cluster from its WAL
+@pytest.mark.hours  # in CI, test_chart_life restores a cluster from its WAL in mode etcd
 def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     name = f"{lab_user.prefix}-minute"
     try:
-        report = lab_user.run("rehearse", "database-lost-to-the-minute", "--json", name=name).json()
+        report = lab_user.run(
+            "rehearse", "database-lost-to-the-minute", "--mode", "manifests", "--json", name=name
+        ).json()
     finally:
         lab_user.run("down", name=name)
+    assert report["mode"] == "manifests"
     assert report["writes"]["rpo_met"]
     assert report["writes"]["recovered"] > 0
     assert "exact copy of the recovered server" in str(report["notes"])

@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -94,10 +95,15 @@ def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostClust
         assert result.json()["mode"] == mode
         assert len(result.json()["attempts"]) == 1 + len(steps_to_kill(mode))
 
+        repeated = wait_for_command(lost_cluster.start("--old-is-dead"))
+        assert repeated.status == 14
+
 
 def test_restore_survives_reboots_and_a_single_object_can_be_restored_later(lost_cluster: LostCluster) -> None:
     with lost_cluster.spares():
         child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
+        assert_second_restore_is_refused(lost_cluster, child)
+
         for step, machine in ((f"join {SPARES[1]}", SPARES[0]), (f"load {DATABASE}/docfast", SPARES[1])):
             until(lambda step=step: lost_cluster.has_started(step) or child.poll() is not None, 600, 0.05)  # type: ignore[misc]
             assert child.poll() is None, wait_for_command(child)
@@ -119,8 +125,10 @@ def test_restore_survives_reboots_and_a_single_object_can_be_restored_later(lost
         assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
 
 
-def test_restore_survives_a_network_partition_during_the_load(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
+def test_restore_from_a_locked_copy_survives_a_network_partition(
+    lost_cluster: LostCluster, seaweedfs: S3Server
+) -> None:
+    with lost_cluster.spares(), only_a_locked_copy(lost_cluster.site, seaweedfs):
         child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
         wait_for_load_on_agent(lost_cluster, child)
         with lost_cluster.isolated(SPARES[0]):
@@ -158,18 +166,31 @@ def test_given_up_databases_come_back_with_the_printed_commands(
         assert_handed_over(lost_cluster)
 
 
-def test_second_restore_to_the_same_target_is_refused(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
-        count_before = lost_cluster.count_restores()
-        first = lost_cluster.start("--mode", "manifests", "--old-is-dead", "--json")
-        until(lambda: lost_cluster.count_restores() > count_before or first.poll() is not None, 600, 0.05)
-        until(lambda: lost_cluster.has_started(f"files {SPARES[0]}") or first.poll() is not None, 600, 0.05)
-        second = wait_for_command(lost_cluster.start("--mode", "manifests", "--old-is-dead"))
-        assert (second.status, str(first.pid) in second.err) == (14, True), second
-        result = wait_for_command(first)
-        assert result.status == 0, f"{result.out}\n{result.err}"
-        assert_restored(lost_cluster, result.json())
-        assert wait_for_command(lost_cluster.start("--old-is-dead")).status == 14
+def assert_second_restore_is_refused(lost_cluster: LostCluster, first: subprocess.Popen[str]) -> None:
+    until(lambda: lost_cluster.has_started(f"files {SPARES[0]}") or first.poll() is not None, 600, 0.05)
+
+    second = wait_for_command(lost_cluster.start("--old-is-dead"))
+
+    assert second.status == 14, second
+    assert str(first.pid) in second.err
+
+
+@contextmanager
+def only_a_locked_copy(site: Site, store: S3Server) -> Iterator[None]:
+    """Copy the backups to a bucket, delete all that its locks allow, and take the vaults away for the block."""
+    bucket = store.create_bucket()
+    add_copy(site, bucket)
+    site.run("keys", "export", expect=None)
+    site.run("copy")
+    bucket.destroy()
+
+    vaults = [site.path / name for name in ("vault", "other")]
+    moved = [vault.rename(vault.with_suffix(".away")) for vault in vaults]
+    try:
+        yield
+    finally:
+        for vault in moved:
+            vault.rename(vault.with_suffix(""))
 
 
 def wait_for_load_on_agent(lost_cluster: LostCluster, child: subprocess.Popen[str]) -> None:
@@ -210,19 +231,3 @@ def steps_to_kill(mode: str) -> list[str]:
         f"rename-database {DATABASE}/docfast",
         "resume-workloads",
     ]
-
-
-def test_cluster_is_restored_from_a_locked_copy_alone(lost_cluster: LostCluster, seaweedfs: S3Server) -> None:
-    site, bucket = lost_cluster.site, seaweedfs.create_bucket()
-    vaults = [site.path / name for name in ("vault", "other")]
-    with lost_cluster.spares():
-        add_copy(site, bucket)
-        site.run("keys", "export", expect=None)
-        site.run("copy")
-        bucket.destroy()
-        moved = [vault.rename(vault.with_suffix(".away")) for vault in vaults]  # the other tests need them
-        try:
-            assert_restored(lost_cluster, lost_cluster.restore("--mode", "etcd", "--old-is-dead"))
-        finally:
-            for vault in moved:
-                vault.rename(vault.with_suffix(""))

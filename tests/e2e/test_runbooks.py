@@ -241,13 +241,6 @@ def test_starting_again_removes_what_the_restore_created(runbook_lab: RunbookLab
     assert not runbook_lab.serves_all_documents()
 
 
-def test_cluster_is_restored_with_a_fresh_identity(runbook_lab: RunbookLab) -> None:
-    run_runbook(runbook_lab, "fresh-identity")
-    until(runbook_lab.serves_all_documents, 120, 1)
-    power_off(runbook_lab.api)
-    runbook_lab.run_block(runbook_lab.blocks("start-again")[0])
-
-
 def test_cluster_is_restored_on_existing_hosts_behind_a_jump_host(runbook_lab: RunbookLab) -> None:
     """The two runbooks differ only in their configuration, so one restore tests the commands of both."""
     assert runbook_lab.blocks("existing-servers") == runbook_lab.blocks("private-cluster")

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from docker import DockerClient
 
+from bench.failover import shorten_scenario
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running_lab
@@ -46,8 +47,9 @@ patches:
 """
 SCENARIO = """
 title: no outage is allowed
+steady: {for: 3s}
 probes: [{kind: http, window: 1s}]
-faults: [{fault: power-off, on: {node: worker}, duration: 30s}]
+faults: [{fault: power-off, on: {node: worker}, duration: 10s}]
 """
 """A window that no cluster can meet."""
 INVALID = 22
@@ -254,6 +256,7 @@ def test_failed_drill_runbook_reports_and_repeats_the_drill(runbook_lab: Runbook
     (runbook_lab.directory / "chaos").mkdir(exist_ok=True)
     (runbook_lab.directory / "chaos/unbearable.yaml").write_text(SCENARIO, encoding="utf-8")
     spread_pods(Path(runbook_lab.lab["config"]))
+    shorten_scenario(runbook_lab.config, "worker-down", 10)
     exceeded, _, repeat, undo = PAGES["drill-failed"].blocks
     status = finish(runbook_lab.shell("drkit drill run unbearable")).status
     assert status in {exceeded.status, INVALID}

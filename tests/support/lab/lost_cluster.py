@@ -108,9 +108,6 @@ class LostCluster:
         report: dict[str, Any] = result.json()
         return report
 
-    def count_restores(self) -> int:
-        return len(list((self.site.path / "state/drkit/restores/spare").glob("*.jsonl")))
-
     def has_started(self, step: str) -> bool:
         """Return whether the unfinished restore has started ``step``."""
         journals = sorted((self.site.path / "state/drkit/restores/spare").glob("*.jsonl"))
