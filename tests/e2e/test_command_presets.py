@@ -32,6 +32,9 @@ from tests.support.restore.step_runner import MANIFESTS
 from tests.support.vault.verify_source import ContentReport
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 FILE_TOOLS = ("sleep", "mkfifo", "chmod", "mv", "sync", "sed")
 REVERTED = "the previous data is in place"
 SHOP = r"""

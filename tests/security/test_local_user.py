@@ -21,7 +21,7 @@ from tests.support.security.checking import run_check
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")]
 
 ATTACKER = 54321
 LIST_ACCESSIBLE = r'find "$@" -mindepth 1 \( -writable -o -type f -readable \) ! -type l -print'

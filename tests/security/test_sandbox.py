@@ -28,6 +28,9 @@ from tests.support.processes import command_line, is_alive
 from tests.support.site import Site
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 RESTRICTED = (sys.executable, "-P", str(ROOT / "tests/support/security/restricted.py"))
 HOSTS = ("root", "user", "pod", "root in the unit")
 HOLD_SERVER = """

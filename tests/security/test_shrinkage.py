@@ -131,6 +131,7 @@ def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> Non
     assert good in notice.message
 
 
+@pytest.mark.slow
 def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: str) -> None:
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:

@@ -20,6 +20,9 @@ from tests.support.security.checking import run_check
 from tests.support.site import PASSPHRASE, Site
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
 
+pytestmark = pytest.mark.slow
+
+
 APPEND_ONLY = 'restrict,command="borg-1.4 serve --append-only" '
 KEY_CHECK = "SSH key of vault databases"
 

@@ -20,6 +20,9 @@ from tests.support.runbooks import pages
 from tests.support.site import PASSPHRASE, Site
 from tests.support.vault import borg_segments
 
+pytestmark = pytest.mark.slow
+
+
 DATABASE, TARGET = "box_owner_source", "box_owner_target"
 SHOP = "database/shop"
 CARD = "card-4111111111111111"

@@ -21,6 +21,9 @@ from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.site import Site
 from tests.support.vault.storage_box import client, ssh
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = """\
 vaults:
   cluster: {url: cluster, passphrase: {env: A}}

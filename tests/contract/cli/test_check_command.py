@@ -26,6 +26,9 @@ from tests.support.hetzner import hetzner_stub
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 
+pytestmark = pytest.mark.slow
+
+
 NODES = resource("nodes", "Node", namespaced=False)
 SECRETS = resource("secrets", "Secret")
 CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")

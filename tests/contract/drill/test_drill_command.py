@@ -28,6 +28,9 @@ from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import CommandResult, finish
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 WITHIN_BUDGET, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.

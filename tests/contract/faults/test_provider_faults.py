@@ -37,6 +37,9 @@ from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.processes import command_line
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 CLUSTER, TARGET_NODE = "of-the-test", "k3s-w1"
 
 

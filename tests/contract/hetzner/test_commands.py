@@ -31,6 +31,9 @@ from tests.support.hetzner.old_cluster import RecordingReporter, create_old_clus
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 
+pytestmark = pytest.mark.slow
+
+
 READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
 TOKENS = {"token": READER, "prune_token": WRITER}
 URL = "ssh://u1@127.0.0.1:23/./k3s"

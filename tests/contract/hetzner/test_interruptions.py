@@ -23,6 +23,8 @@ from tests.support.hetzner.old_cluster import (
 )
 from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
 
+pytestmark = pytest.mark.slow
+
 
 class Killed(BaseException):
     """Simulates the death of the drkit process."""

@@ -17,6 +17,8 @@ from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def account(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoopbackStorageBox]:

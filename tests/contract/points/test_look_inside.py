@@ -21,6 +21,9 @@ from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import LIST_VERBS
 
+pytestmark = pytest.mark.slow
+
+
 INVOICE = "volumes/docfast/uploads:invoice"
 
 

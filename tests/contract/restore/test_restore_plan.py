@@ -33,6 +33,9 @@ from tests.support.kube.manifest_export import export
 from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = """
 cluster: {name: docfast}
 vaults:

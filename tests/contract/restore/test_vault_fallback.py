@@ -50,6 +50,9 @@ from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.volume_site import NODES, Cluster
 
+pytestmark = pytest.mark.slow
+
+
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)

@@ -14,6 +14,9 @@ from tests.support.kube.api_server import memory_api
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.volume_site import SOURCE, Cluster, VolumeSite, contents, mounted, settle
 
+pytestmark = pytest.mark.slow
+
+
 TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 

@@ -34,6 +34,9 @@ from tests.support.kube.api_server import resource
 from tests.support.vault.engines import run_backup
 from tests.support.volume_site import NAME, VOLUMES, Cluster, VolumeSite, contents, volume
 
+pytestmark = pytest.mark.slow
+
+
 PODS = resource("pods", "Pod")
 SOURCE = "volumes/docfast/uploads"
 CSI = ({"csi": {"driver": "csi.hetzner.cloud", "volumeHandle": "7"}}, "kubernetes.io~csi/pv-1/mount")

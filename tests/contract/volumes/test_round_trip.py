@@ -20,6 +20,9 @@ from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
 
+pytestmark = pytest.mark.slow
+
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners requires root")
 
 
