@@ -20,6 +20,7 @@ from drkit.vault.copies.copy_upload import CopyUpload
 from drkit.vault.points.signing import load_or_create_signer
 from tests.support.copied_site import add_copy, client_environment
 from tests.support.guide_reader import fill_in
+from tests.support.postgres import versions
 from tests.support.runbooks import guide, pages
 from tests.support.s3_servers import S3Server, seaweedfs
 from tests.support.site import Site
@@ -69,7 +70,8 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     bucket.destroy()
 
     # The owner has only the escrow key, and a login at the bucket's provider.
-    owner = Site(tmp_path_factory.mktemp("owner"), site.postgres, client_environment(bucket, os.environ["PATH"]))
+    path = os.pathsep.join([str(versions.bin_dir()), os.environ["PATH"]])  # an older pg_restore cannot read the dump
+    owner = Site(tmp_path_factory.mktemp("owner"), site.postgres, client_environment(bucket, path))
     shutil.move(site.path / "escrow-key", owner.path)
     shutil.rmtree(site.path)
     samples = {"<time>": trusted_time, "<bucket>": bucket.name, "<cluster>": "shop"}
