@@ -151,7 +151,7 @@ def await_drills(world: World, machine: AdminMachine) -> None:
     nodes = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod["spec"]["nodeName"] for pod in pods(world)}
     assert nodes.pop("drills-away").startswith("agent-")
     assert set(nodes.values()) == {"server-1"}
-    history = "cat /var/lib/drkit/shared/state/drkit/drills/*.jsonl | grep '\"injections\"'"
+    history = "cat /var/lib/drkit/shared/state/drkit/drills/*.jsonl | grep '\"injections\"' || true"
     drills = [json.loads(line)["drill"] for line in in_service(world, history).splitlines()]
     targets = sorted(drill["injections"][0]["target"] for drill in drills)
     assert targets == ["agent-1", "agent-2", "server-1"], logs(world, "drills") + logs(world, "drills-away")
