@@ -50,7 +50,7 @@ def remote_repository(borg_server: BorgServer, name: str) -> Repository:
     )
 
 
-@pytest.fixture(scope="module", params=["memory", "local", "ssh"])
+@pytest.fixture(scope="module", params=["memory", "local", pytest.param("ssh", marks=pytest.mark.slow)])
 def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Vault:
     """Return each implementation. The repository is shared, so tests need unique archive names."""
     instance: Vault

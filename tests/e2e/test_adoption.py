@@ -208,6 +208,7 @@ def test_failed_adoption_changes_nothing_and_keeps_the_restore(machine: Machine)
     assert machine.file.read_text() == before
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("fault", [KeyboardInterrupt, ZeroDivisionError])
 def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: type[BaseException]) -> None:
     def fail(*_: object) -> None:
@@ -242,6 +243,7 @@ def test_adoption_waits_for_the_user(
     assert not load_config(machine.file).cluster.restored_by
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_blank_machine_protects_the_new_cluster(
     machine: Machine, new_cluster: tuple[Plane, BorgServer], *, in_memory: bool
@@ -341,6 +343,7 @@ def test_old_machine_that_still_backs_up_does_not_hide_the_new_cluster(machine: 
     drkit("restore", "--to", "spare", "--plan")
 
 
+@pytest.mark.hours
 def test_backups_follow_a_restored_database_once_the_old_one_is_lost(
     machine: Machine, postgres: LabPostgres, absent_database: Callable[..., str]
 ) -> None:

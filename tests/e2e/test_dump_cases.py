@@ -53,16 +53,27 @@ def new_server(lab_directory: Path) -> Iterator[CaseServer]:
         yield case_server
 
 
-@pytest.mark.parametrize(
-    ("case", "route", "exists"),
-    [
+def each_case_by(*routes: tuple[str, bool]) -> pytest.MarkDecorator:
+    """Run a test for each case and route. A route comes with whether its target database exists."""
+    combinations = [
         (case, route, exists)
         for case in cases_for(versions.DEFAULT)
-        for route, exists in (("dsn", False), ("dsn", True), ("pod", False), ("pod", True), ("directory", False))
+        for route, exists in routes
         if exists or case != "many_large_objects"
-    ],
-)
+    ]
+    return pytest.mark.parametrize(("case", "route", "exists"), combinations)
+
+
+@each_case_by(("dsn", False), ("pod", True))
 def test_case_is_restored(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
+) -> None:
+    assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)
+
+
+@pytest.mark.hours
+@each_case_by(("dsn", True), ("pod", False), ("directory", False))
+def test_case_is_restored_by_the_other_routes(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:
     assert_restored(case, old_server, new_server, tmp_path, route=route, exists=exists)

@@ -94,6 +94,7 @@ def api() -> Iterator[HetznerStandIn]:
         yield running
 
 
+@pytest.mark.hours
 def test_cluster_at_hetzner(
     cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +139,7 @@ def test_cluster_at_hetzner(
     drkit("status")
 
 
+@pytest.mark.hours
 def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
     assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
     assert "has no spare servers" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption

@@ -200,6 +200,7 @@ def test_ssh_private_key_works_as_an_identity(owner: Owner, small_database: str)
     owner.check(owner.export())
 
 
+@pytest.mark.hours
 def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small_database: str) -> None:
 
     def escrow() -> tuple[bool, str]:
@@ -363,6 +364,7 @@ def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(owner: Owner, 
     owner.site.run("verify")
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("step", range(4))
 def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, small_database: str, step: int) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
@@ -425,6 +427,7 @@ def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small_da
     assert not (owner.site.path / "usb").exists()
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("step", [None, *range(4)])
 def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     owner: Owner, small_database: str, step: int | None

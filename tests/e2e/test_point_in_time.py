@@ -70,6 +70,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
     assert not list(site.path.glob("state/drkit/recovered/*"))
 
 
+@pytest.mark.hours
 def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(shop: Shop) -> None:
     site = shop.site
     site.run("backup")
@@ -101,6 +102,7 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     shop.write("open again")
 
 
+@pytest.mark.hours
 def test_recovery_is_a_step_that_leaves_nothing_behind_a_refusal(shop: Shop) -> None:
     site, restore = shop.site, ("restore", "--to", "spare", "--json")
     site.run("backup")
@@ -112,6 +114,7 @@ def test_recovery_is_a_step_that_leaves_nothing_behind_a_refusal(shop: Shop) -> 
     assert not list(site.path.glob("state/drkit/recovered/*"))
 
 
+@pytest.mark.hours
 def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop) -> None:
     shop.write("in the dump")
     shop.site.run("backup")
@@ -122,6 +125,7 @@ def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop)
     assert shop.restored() == ["in the dump"]
 
 
+@pytest.mark.hours
 def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: Shop) -> None:
     site, resume = shop.site, ("restore", "--to", "spare", "--resume", "--accept-data-loss")
     site.run("backup")
@@ -134,6 +138,7 @@ def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: 
     assert re.search(r"state of \S+Z from vault databases; row", " ".join(site.run(*resume).out.split()))
 
 
+@pytest.mark.hours
 def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_forget_the_wal(shop: Shop) -> None:
     site, text = shop.site, shop.site.config.read_text()
     site.run("backup")
@@ -150,6 +155,7 @@ def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_for
     assert "add continuous: true" in site.run("restore", "--to", "spare", expect=16).err
 
 
+@pytest.mark.hours
 def test_the_refusal_of_a_shrunken_dump_offers_the_wal_and_take_overrides_it(shop: Shop) -> None:
     shop.sql("insert into notes (note) select 'dumped' from generate_series(1, 2000)")
     point = shop.site.run("backup", "--json").json()["id"]

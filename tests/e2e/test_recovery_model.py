@@ -270,6 +270,7 @@ class RecoveryModel(RuleBasedStateMachine):
             self.check_restore(self.moments[-1], None)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     "histories",
     [

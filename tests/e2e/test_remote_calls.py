@@ -38,6 +38,7 @@ def count_calls(site: Site, server: BorgServer, *command: str) -> dict[str, int]
     return {**calls, "logins": log.read_text().count("Accepted publickey") - before}
 
 
+@pytest.mark.hours
 def test_routine_commands_make_no_avoidable_calls(site: Site, database: Callable[..., str], tmp_path: Path) -> None:
     """Three databases and their roles go to two vaults on one Storage Box."""
     with run_storage_box(tmp_path) as server:

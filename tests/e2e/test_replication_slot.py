@@ -117,6 +117,7 @@ def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
             replace(primary, volume_bytes=2 * 1024**3 - 2).require_safe_settings(session)
 
 
+@pytest.mark.hours
 def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(shop: Shop) -> None:
     shop.site.run("backup")
     archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))

@@ -63,6 +63,7 @@ def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
     assert "no job drills is scheduled" in site.run("schedule", "once", "drills", expect=2).err
 
 
+@pytest.mark.hours
 def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
     site: Site, database: Callable[..., str], small_database: str, receiver: Sink
 ) -> None:

@@ -138,6 +138,7 @@ def test_image_of_the_source_replaces_missing_programs(
     assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("megabytes", [20, 80, 150])
 def test_small_disk_is_not_blamed_on_postgresql(
     site: Site, database: Callable[..., str], lab_directory: Path, megabytes: int

@@ -195,7 +195,7 @@ def owner(postgres: LabPostgres, lab_directory: Path, borg_server: BorgServer) -
 
 
 @pytest.mark.timeout(1800)  # about thirty monitored commands
-@pytest.mark.parametrize("form", ["json", "text"])
+@pytest.mark.parametrize("form", ["json", pytest.param("text", marks=pytest.mark.hours)])
 def test_no_secret_leaks_to_output_files_notifications_or_processes(
     form: str,
     owner: Owner,

@@ -94,6 +94,7 @@ def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], sm
     assert (list(pruned["offsite"]["kept"]), pruned["offsite"]["removed"]) == ([first], [])
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("directory_format", [False, True])
 def test_damage_late_in_a_dump_falls_back(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], directory_format: bool

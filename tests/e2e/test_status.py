@@ -114,6 +114,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert PASSPHRASE not in message + text + page.read_text()
 
 
+@pytest.mark.hours
 def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_database: str, receiver: Sink) -> None:
     def reasons() -> object:
         return site.run("status", "--json", expect=24).json()["reasons"]

@@ -76,6 +76,7 @@ def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
     assert query(shop) == "oops"
 
 
+@pytest.mark.hours
 def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
     (good,) = shop.points()
     for statement in ("delete from note", "insert into note values ('other')"):

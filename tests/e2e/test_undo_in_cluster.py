@@ -57,6 +57,7 @@ def revert(wiki: LiveWiki, result: UndoResult) -> UndoResult:
     return undo(wiki, *names, point=point)
 
 
+@pytest.mark.hours
 def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
     good = wiki.back_up("manifests")
     wiki.api.delete(SETTINGS)
@@ -184,6 +185,7 @@ def test_undo_interrupted_before_the_save_says_so(wiki: LiveWiki) -> None:
     wiki.wait_for_pods()
 
 
+@pytest.mark.hours
 def test_emptied_directory_and_odd_names(wiki: LiveWiki) -> None:
     odd = wiki.page.parent / "odd/deep" / os.fsdecode(b"-a\n\xff'.txt")
     odd.parent.mkdir(parents=True)

@@ -92,6 +92,7 @@ def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small_d
     assert not site.vault.exists()
 
 
+@pytest.mark.hours
 def test_source_that_does_not_fit_into_the_vault_fails_alone(
     site: Site, database: Callable[..., str], small_database: str, lab_directory: Path
 ) -> None:

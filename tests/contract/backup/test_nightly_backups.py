@@ -40,6 +40,7 @@ def live_objects() -> int:
     return sys.getallocatedblocks()
 
 
+@pytest.mark.hours
 def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))

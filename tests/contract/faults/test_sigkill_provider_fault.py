@@ -91,6 +91,7 @@ def is_watched() -> bool:
     return False
 
 
+@pytest.mark.hours
 def test_server_ends_up_running_after_sigkill_at_any_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each kill has its own project and state directory, so that the watchdogs wait at the same time."""
     with reference_cluster() as api:

@@ -97,6 +97,7 @@ def test_backup_and_restore_continue_after_a_cut(direct: VolumeSite, proxy: Cutt
         assert contents(direct.root) == before
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["evicted", "out of memory"])
 def test_backup_outlives_its_agent(direct: VolumeSite, proxy: CuttingProxy, number: signal.Signals) -> None:
     direct.back_up()
@@ -145,6 +146,7 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     assert running.result().complete
 
 
+@pytest.mark.hours
 def test_restore_blocks_no_writer_and_survives_a_compaction(direct: VolumeSite, proxy: CuttingProxy) -> None:
     fill(direct.root, 1, 30 * MB)
     direct.back_up()
