@@ -123,12 +123,17 @@ def turn_everything_on(world: World, machine: AdminMachine) -> None:
     edit(machine, changes)
     upgrade(machine)
     world.inbox.sent.clear()
-    # Their time has passed during the upgrade. Kubernetes catches up on a run that was due after the last one.
+    for name in JOBS:
+        make_due(world, name)
+
+
+def make_due(world: World, name: str) -> None:
+    """Start a CronJob whose time has passed. Kubernetes catches up on a run that was due after the last one."""
     last_run = json.dumps({"status": {"lastScheduleTime": f"{datetime.now(UTC) - timedelta(hours=12):%FT%TZ}"}})
-    for name in (*JOBS, "drills"):
-        world.kubectl(
-            "-n", "drkit", "patch", f"cronjob/drkit-{name}", "--subresource=status", "--type=merge", "-p", last_run
-        )
+
+    world.kubectl(
+        "-n", "drkit", "patch", f"cronjob/drkit-{name}", "--subresource=status", "--type=merge", "-p", last_run
+    )
 
 
 def await_scheduled_jobs(world: World) -> None:
@@ -146,6 +151,10 @@ def lose_a_patch(world: World) -> None:
 
 
 def await_drills(world: World, machine: AdminMachine) -> None:
+    # A drill needs a verified backup of the new volume, and the jobs have run in the order in which their pods started.
+    machine.type("drkit schedule once verify")
+    make_due(world, "drills")
+
     for name in ("drills", "drills-away"):
         await_job(world, name)
     nodes = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod["spec"]["nodeName"] for pod in pods(world)}
