@@ -42,7 +42,7 @@ def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, 
     if isinstance(access, PodDatabase):
         dumped = access.globals()
     else:
-        dumped = roles.dump_globals(access.dsn, source.postgres.major, (), role="none")
+        dumped = roles.dump_globals(access.dsn, ())
     restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]

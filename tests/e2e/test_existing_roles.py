@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.sql.connection import parse_dsn
+from drkit.common.errors import SourceFailed
 from drkit.sources.postgres import roles
+from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.restore.restore_roles import create_roles
 from tests.e2e.test_pod_restore import FixedDestination
@@ -44,7 +46,7 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
 
 def restore_roles(source: CaseServer, target: CaseServer, *, is_new: bool) -> list[str]:
     warnings: list[str] = []
-    script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
+    script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql.decode()
     pod = target.access("pod")
     assert isinstance(pod, PodDatabase)
     create_roles(FixedDestination(pod), script, None, warn=warnings.append, is_new=is_new)
@@ -79,8 +81,20 @@ def test_timeout_of_one_database_does_not_cost_the_roles(target: CaseServer) -> 
     target.sql("".join(f"create role user{number};" for number in range(2000)))
     target.sql(f"alter database {NAME} set statement_timeout = 1")
     dsn = parse_dsn(target.postgres.address(NAME), "dsn")
-    dsn.connect().close()
 
-    dumped = roles.dump_globals(dsn, target.postgres.major, (), role="none")
+    dumped = roles.dump_globals(dsn, ())
     assert dumped.passwords
     assert b"CREATE ROLE user1999;" in dumped.sql
+
+
+def test_failed_dump_is_not_repeated_without_the_passwords(target: CaseServer, tmp_path: Path) -> None:
+    real_program = programs.find_client("pg_dumpall", target.postgres.major, ())
+    failing_program = tmp_path / "pg_dumpall"
+    failing_program.write_text(f"""#!/bin/sh
+        case "$*" in *--version* | *--no-role-passwords*) exec {real_program} "$@" ;; esac
+        echo 'pg_dumpall: error: server closed the connection unexpectedly' >&2
+        exit 1""")
+    failing_program.chmod(0o755)
+
+    with pytest.raises(SourceFailed, match="server closed the connection"):
+        roles.dump_globals(target.postgres.dsn(NAME), [tmp_path])

@@ -101,7 +101,7 @@ def test_huge_setting_of_a_role_is_left_out_of_the_roles(server: CaseServer) -> 
     pod = server.access("pod")
     assert isinstance(pod, PodDatabase)
 
-    for dump in (pod.globals(), roles.dump_globals(server.postgres.dsn(NAME), server.postgres.major, (), role="none")):
+    for dump in (pod.globals(), roles.dump_globals(server.postgres.dsn(NAME), ())):
         assert_reported(dump.describe_gaps("globals"), ["left out: ALTER ROLE stranger SET application_name TO …"])
         assert b"ALTER ROLE stranger SET work_mem TO '7MB'" in dump.sql
         assert len(dump.sql) < 10_000

@@ -18,7 +18,7 @@ from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
-from drkit.sources.postgres import dump, roles, system_catalog
+from drkit.sources.postgres import dump, roles
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.role_script import RoleDump
@@ -128,10 +128,7 @@ class GlobalsSource:
         message = "no database of this server is configured"
         for dsn in self.dsns:
             try:
-                with dsn.connect() as connection:
-                    major = connection.info.server_version // 10000
-                    role = system_catalog.current_role(connection)
-                return roles.dump_globals(dsn, major, self.bin_dirs, role=role)
+                return roles.dump_globals(dsn, self.bin_dirs)
             except psycopg.Error as error:
                 message = f"{dsn.display_name}: {tail(str(error))}"
             except SourceFailed as error:  # the owner of one database must not block the roles of all

@@ -12,6 +12,7 @@ from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import SourceFailed
+from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.role_script import RoleDump, read_role_script
 
@@ -28,18 +29,21 @@ _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
 
 
-def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role: str) -> RoleDump:
+def dump_globals(dsn: Dsn, bin_dirs: Iterable[Path]) -> RoleDump:
     """Dump roles, memberships and settings, with password hashes if the user may read them.
 
-    The database's stored timeouts are overridden only if ``dsn`` has connected before; see ``Dsn.for_programs``.
-
     Raises:
-        SourceFailed: pg_dumpall failed even without passwords.
+        psycopg.Error: the server cannot be reached, or refuses the user.
+        SourceFailed: pg_dumpall failed.
         PreflightFailed: no compatible pg_dumpall is installed.
     """
-    program = programs.find_client("pg_dumpall", server_major, bin_dirs)
-    base = [
-        program,
+    with dsn.connect() as connection:
+        server_major = connection.info.server_version // 10000
+        role = system_catalog.current_role(connection)
+        may_read_passwords = system_catalog.may_read_passwords(connection)
+
+    argv = [
+        programs.find_client("pg_dumpall", server_major, bin_dirs),
         "--globals-only",
         "--no-tablespaces",
         "--no-password",
@@ -48,10 +52,10 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         "--encoding=SQL_ASCII",
         f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
-    try:
-        return _run_dumpall(dsn, base, passwords=True)
-    except SourceFailed:  # only a superuser may read pg_authid, but pg_roles is public
-        return _run_dumpall(dsn, [*base, "--no-role-passwords"], passwords=False)
+    if not may_read_passwords:
+        argv.append("--no-role-passwords")
+
+    return _run_dumpall(dsn, argv, passwords=may_read_passwords)
 
 
 def _run_dumpall(dsn: Dsn, argv: Sequence[str], *, passwords: bool) -> RoleDump:

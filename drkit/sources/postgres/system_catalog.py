@@ -200,6 +200,12 @@ def current_role(session: SqlSession) -> str:
     return str(role)
 
 
+def may_read_passwords(session: SqlSession) -> bool:
+    """Return whether the session may read the password hashes of roles."""
+    rows = session.execute("select 1 where pg_catalog.has_table_privilege('pg_catalog.pg_authid', 'select')")
+    return bool(list(rows))
+
+
 def find_table(session: SqlSession, name: str) -> str | None:
     """Return the qualified name of the table that applications get for ``name``, through their search path."""
     session.execute("begin")

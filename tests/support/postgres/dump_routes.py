@@ -111,7 +111,7 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
 def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list[str]:
     """Create the roles of the source that the backup needs, and return the warnings."""
     warnings: list[str] = []
-    script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql
+    script = roles.dump_globals(source.postgres.dsn(NAME), ()).sql
     destination = backup.target(access).destination
     restore_roles.create_roles(
         destination, script.decode(errors="replace"), backup.entry.details["roles"], warn=warnings.append
