@@ -77,9 +77,17 @@ test-static:
 
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
-	@$(IN_PARALLEL) --stage=slow
 	@tools/engine
-	@$(ONE_AT_A_TIME) --stage=slow
+	@$(MAKE) --jobs=2 test-slow-labs test-slow-processes
+	@$(PYTEST) -m alone --stage=slow --junit-xml=build/$@-alone.xml
+
+# The other tests use the processors while a lab waits.
+.PHONY: test-slow-labs test-slow-processes
+test-slow-labs:
+	@$(PYTEST) -m docker --stage=slow --junit-xml=build/$@.xml
+
+test-slow-processes:
+	@tools/in-background $(IN_PARALLEL) --stage=slow
 
 test-hours: setup ## run what CI does not run
 	@$(IN_PARALLEL) --stage=hours
