@@ -427,8 +427,7 @@ def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small_da
     assert not (owner.site.path / "usb").exists()
 
 
-@pytest.mark.hours
-@pytest.mark.parametrize("step", [None, *range(4)])
+@pytest.mark.parametrize("step", [None, *(pytest.param(step, marks=pytest.mark.hours) for step in range(4))])
 def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
     owner: Owner, small_database: str, step: int | None
 ) -> None:

@@ -270,7 +270,6 @@ class RecoveryModel(RuleBasedStateMachine):
             self.check_restore(self.moments[-1], None)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     "histories",
     [

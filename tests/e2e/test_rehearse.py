@@ -48,6 +48,7 @@ def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     finally:
         lab_user.run("down", name=name)
     assert report["mode"] == "manifests"
+    assert not report["differing_objects"], report["warnings"]
     assert report["writes"]["rpo_met"]
     assert report["writes"]["recovered"] > 0
     assert "exact copy of the recovered server" in str(report["notes"])

@@ -55,7 +55,9 @@ def test_configuration_examples_are_valid(page: Page) -> None:
 
 
 def test_every_page_is_exercised_by_a_lab_or_security_test(page: Page) -> None:
-    names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only", "lab_shell")
+    names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only", "lab_shell", "whole_life")
     tests = [DIRECTORY.parent / f"tests/e2e/test_{name}.py" for name in names]
     tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
-    assert any(f'"{page.name}"' in path.read_text(encoding="utf-8") for path in tests)
+    sources = "".join(path.read_text(encoding="utf-8") for path in tests)
+
+    assert any(f'"{reference}"' in sources for reference in (page.name, f"runbooks/{page.name}.md"))

@@ -115,7 +115,6 @@ def plan_for(config: Config, topology: Mapping[str, Any], **options: Any) -> Res
     return plan_restore(config, backup, RestoreRequest(target="new", **options))
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     "speed", [pytest.param(20, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.hours)], ids="{}x".format
 )
