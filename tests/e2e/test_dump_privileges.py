@@ -39,10 +39,7 @@ def target(lab_directory: Path) -> Iterator[CaseServer]:
 def test_expiry_of_a_role_does_not_depend_on_the_date_style(source: CaseServer, target: CaseServer, route: str) -> None:
     source.create("create role clerk valid until '2027-11-01'; alter role all set datestyle = 'SQL, DMY'")
     access = source.access(route)
-    if isinstance(access, PodDatabase):
-        dumped = access.globals()
-    else:
-        dumped = roles.dump_globals(access.dsn, ())
+    dumped = access.globals() if isinstance(access, PodDatabase) else roles.dump_globals(access.dsn, ())
     restore_roles.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), dumped.sql.decode(), None)
     query = "select rolvaliduntil = '2027-11-01' from pg_roles where rolname = 'clerk'"
     assert target.sql(query, "postgres") == [(True,)]

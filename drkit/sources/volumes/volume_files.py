@@ -31,6 +31,7 @@ from drkit.vault.vault import Vault
 
 R = TypeVar("R", bound=Value)
 _ESCAPE = re.compile(r"(\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|[nrt]))")
+_WHILE_UNREACHABLE = while_unreachable(RESTART_SECONDS)
 _MAX_MIXED_SPELLINGS = 100
 _MAX_NAMED_FILES = 20
 """Of each type of change in a diff. A busy volume must not hide the other sources."""
@@ -105,7 +106,7 @@ def _list_existing(vault: Vault, source: SourceEntry, paths: Sequence[str]) -> l
         on_rows=lambda rows: files.extend(VolumeFile(*row) for row in rows),
     )
     _run(vault, source, task, Value)
-    return sorted(set(files))  # the agent starts again after a compaction
+    return sorted(set(files))  # a task that starts again repeats its rows
 
 
 def diff_files(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
@@ -174,20 +175,20 @@ def read_archive(vault: Vault, source: SourceEntry, task: Task) -> None:
     read = AgentTask(
         function="read:read_archive", arguments=archive_arguments(source), progress=task, total=source.size
     )
-    _run_with_retries(vault, source, read, Value)
+    _run(vault, source, read, Value)
 
 
 def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositoryShare, task: Task) -> ShareResult:
     """Read a share of the repository that has these backups of a volume."""
     archives = dict.fromkeys((archive.archive, archive.archive_id) for archive in map(linked_archive, sources))
     arguments: Mapping[str, object] = {"archives": list(archives), **share._asdict()}
-    return _run_with_retries(
+    return _run(
         vault, sources[0], AgentTask(function="read:read_share", arguments=arguments, progress=task), ShareResult
     )
 
 
 def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, bytes], None], task: Task) -> None:
-    """Write the files of a repository that has only this backup. After a compaction, they are written again."""
+    """Write the files of a repository that has only this backup. After a compaction or an outage, start again."""
     content, done, failures = bytearray(), 0, list[DrkitError]()
 
     def write_file(rows: list[str]) -> None:
@@ -206,21 +207,27 @@ def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, b
     export = AgentTask(
         function="export_repository:export", arguments=arguments, on_rows=write_file, on_bytes=content.extend
     )
+
+    def export_from_the_start() -> None:
+        content.clear()
+        _run_once(vault, source, export, Value)
+
     try:
-        _run(vault, source, export, Value)
+        # The writer makes its own attempts.
+        retry(export_from_the_start, lambda error: None if failures else _WHILE_UNREACHABLE(error))
     finally:
         for failure in failures:
             failure.unreadable = None  # it is the writer that has failed
 
 
 def _run(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
+    """Run a task that reads, and start it again after an outage, as the agent itself does after a compaction."""
+    return retry(partial(_run_once, vault, source, task, result, directory), _WHILE_UNREACHABLE)
+
+
+def _run_once(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R], directory: Path = Path("/")) -> R:
     with open_repository(vault, source) as repository:
         return run_here(repository, task, result, directory)
-
-
-def _run_with_retries(vault: Vault, source: SourceEntry, task: AgentTask, result: type[R]) -> R:
-    """Run a task that delivers nothing before its result, and can therefore start again."""
-    return retry(partial(_run, vault, source, task, result), while_unreachable(RESTART_SECONDS))
 
 
 @contextmanager

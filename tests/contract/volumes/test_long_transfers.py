@@ -15,7 +15,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, VaultConnectionLost
 from drkit.common.progress import NullTask, PlainReporter
 from drkit.restore.extract_files import extract
-from drkit.sources.volumes.volume_files import read_archive
+from drkit.sources.volumes.volume_files import export_repository, read_archive, unpack_files
 from drkit.steps.request import RestoreRequest
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.backup.test_multiple_vaults import Source
@@ -54,16 +54,30 @@ def test_only_changes_are_sent_and_only_one_file_is_read(direct: VolumeSite, pro
     assert proxy.forwarded < 400_000
 
 
-def test_verification_continues_after_a_lost_connection(
+def test_reading_continues_after_a_lost_connection(
     direct: VolumeSite, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(direct.root, 1, 3 * MB)
     entry = direct.back_up()
 
+    vault = direct.site.vaults["cluster"]
     monkeypatch.delenv("DRKIT_RETRY_SECONDS")
+
     proxy.cut_once_after(MB, downstream=True)
-    read_archive(direct.site.vaults["cluster"], entry, NullTask())
-    assert proxy.cuts == 1
+    read_archive(vault, entry, NullTask())
+
+    output = direct.directory / "out"
+    output.mkdir()
+    proxy.cut_once_after(MB, downstream=True)
+    unpack_files(vault, entry, ["."], output, NullTask())
+    assert contents(output) == contents(direct.root)
+
+    exported: dict[str, bytes] = {}
+    proxy.cut_once_after(MB, downstream=True)
+    export_repository(vault, entry, exported.__setitem__, NullTask())
+    assert 3 * MB < sum(map(len, exported.values())) < 3.5 * MB
+
+    assert proxy.cuts == 3
 
 
 def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
