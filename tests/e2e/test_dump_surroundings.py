@@ -170,12 +170,11 @@ def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
     assert target.sql("table item") == [(2,)]
 
 
-def test_prepared_database_differs(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+def test_prepared_extension_is_moved_to_its_schema(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
     source.create("create extension citext; create table word as select 'A'::citext")
-    target.create("""create schema extensions; create extension citext schema extensions;
-        alter default privileges grant select on tables to shop""")
+    target.create("create schema extensions; create extension citext schema extensions")
     result = back_up(source.access(), tmp_path).restore(target.access())
-    assert_reported([*result.refused, *result.warnings], ["also get the default privileges"])
+    assert [*result.refused, *result.warnings] == []
     assert target.sql("select citext = 'a' from word") == [(True,)]
 
 

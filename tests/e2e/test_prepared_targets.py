@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore.target_database import check_database
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
 from tests.support.site import Site
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -22,6 +26,8 @@ _WORDS = "create table word as select unnest(array['a', 'B', 'é']) as spelling"
 _VECTORS = "create extension vector; set role shop; create table item as select '[1,2]'::vector as embedding"
 _LOCALE = """select encoding, datlocprovider, datcollate, datctype, datlocale, daticurules
     from pg_database where datname = current_database()"""
+_END_ALL_SESSIONS = """select pg_terminate_backend(pid) from pg_stat_activity
+    where backend_type = 'client backend' and pid <> pg_backend_pid() order by backend_start"""
 _ICU = "locale_provider icu icu_locale 'en-US'"
 # initdb-postgis.sh of the image postgis/postgis
 _POSTGIS_IMAGE = """create extension postgis; create extension postgis_topology;
@@ -145,6 +151,100 @@ def test_owner_gets_an_extension_from_the_template(source: CaseServer, target: C
     target.sql("alter role shop createdb; create extension vector", "template1")
 
     assert back_up(source.access(), tmp_path).restore(target.access(user="shop")).refused == []
+
+
+def test_owner_needs_no_right_to_a_table_of_an_extension_unless_it_has_rows(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    source.create("create extension postgis", "owner shop")
+    target.create("create extension postgis", "owner shop")
+    owner = target.access(user="shop")
+
+    assert back_up(source.access(), tmp_path).restore(owner).refused == []
+
+    source.sql("insert into spatial_ref_sys (srid) values (990000)")
+    with pytest.raises(RestoreFailed, match=r"rows of public\.spatial_ref_sys") as failure:
+        back_up(source.access(), tmp_path).load(owner, strict=True)
+    assert "superuser" in failure.value.hint
+
+
+@pytest.mark.parametrize("route", ["dsn", "pod"])
+@pytest.mark.parametrize("has_refusal", [False, True], ids=["in a transaction", "in sections"])
+def test_default_privileges_of_the_target_do_not_change_restored_objects(
+    source: CaseServer, target: CaseServer, tmp_path: Path, route: str, has_refusal: bool
+) -> None:
+    source.create("create table secret (id serial); create function one() returns int return 1; create schema private")
+    if has_refusal:
+        source.sql("""insert into secret values (1); alter table secret add check (id = 2) not valid;
+            update pg_constraint set convalidated = true where conrelid = 'secret'::regclass""")
+
+    target.create("""alter default privileges in schema public grant all on tables to shop with grant option;
+        alter default privileges grant usage on sequences to public;
+        alter default privileges grant usage on schemas to shop;
+        alter default privileges revoke execute on functions from public""")
+    defaults = "select defaclobjtype, defaclnamespace, unnest(defaclacl)::text from pg_default_acl order by 1, 2, 3"
+    prepared_defaults = target.sql(defaults)
+
+    result = back_up(source.access(), tmp_path).restore(target.access(route))
+
+    privileges = """select has_table_privilege('shop', 'secret', 'select'),
+        has_sequence_privilege('shop', 'secret_id_seq', 'usage'),
+        has_schema_privilege('shop', 'private', 'usage'),
+        has_function_privilege('shop', 'one()', 'execute')"""
+    assert bool(result.refused) == has_refusal
+    assert target.sql(privileges) == source.sql(privileges)
+    assert target.sql(defaults) == prepared_defaults
+
+
+def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseServer, tmp_path: Path) -> None:
+    settings = f"alter database {NAME} set app.key = 'secret'; alter database {NAME} set work_mem = '9MB'"
+    target.create(f"alter role shop createdb; {settings}", "owner shop")
+    undo = replace(back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True)
+
+    with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.key$"):
+        check_database(undo, must_be_empty=False)
+
+    check_database(undo, must_be_empty=False, accept_data_loss=True)
+
+
+def test_foreign_server_that_is_down_costs_only_statistics(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    source.create("""create extension postgres_fdw;
+        create server archive foreign data wrapper postgres_fdw options (host '/nowhere');
+        create user mapping for public server archive;
+        create table event (id int) partition by list (id);
+        create foreign table old_event partition of event default server archive""")
+
+    result = back_up(source.access(), tmp_path).restore(target.access())
+
+    assert result.refused == []
+    assert "public.event has no statistics" in str(result.warnings)
+
+
+def test_load_starts_again_after_the_server_has_ended_all_sessions(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    source.create("""create function wait_while_held() returns bool return
+            pg_sleep(600 * (select count(*) from pg_roles where rolname = 'hold')) is not null;
+        create table item (id int check (wait_while_held()));
+        insert into item values (1)""")
+    site = Site(tmp_path, source.postgres, forked=True)
+    site.write({"shop": NAME}, targets={"shop": NAME})
+    (site.path / "to-0.dsn").write_text(target.postgres.address(NAME))
+    site.run("backup")
+    target.sql("create role hold", "postgres")
+
+    with ThreadPoolExecutor() as pool:
+        restore = pool.submit(site.run, "restore", "--to", "spare")
+        waiting = "select 1 from pg_stat_activity where wait_event = 'PgSleep'"
+        until(lambda: restore.done() or target.sql(waiting, "postgres"), 300, 0.2)
+
+        target.sql("drop role hold", "postgres")
+        target.sql(_END_ALL_SESSIONS, "postgres")
+
+    assert "retrying" in restore.result().err
+    assert target.sql("table item") == [(1,)]
 
 
 def test_undo_by_an_owner_works_after_its_hint(target: CaseServer, tmp_path: Path) -> None:

@@ -39,8 +39,9 @@ _MAX_ROW_BYTES = 2**30
 """PostgreSQL cannot send a longer row."""
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
-_SERVER_FAILURES = ("08", "25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
-"""Connections, demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. XX000 often means bad input."""
+_CONNECTION_FAILURES = "08"
+_SERVER_FAILURES = ("25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
+"""Demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. XX000 often means bad input."""
 # Client errors, in the C locale, that indicate a server shutdown, restart or failover.
 _SERVER_LOST = re.compile(
     r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
@@ -183,8 +184,23 @@ def try_statement(session: SqlSession, statement: str) -> str:
             or error.reason.startswith("tuple concurrently")
         ):
             raise
+
+        # A foreign table reports the connection to its own server with the same codes.
+        if error.sqlstate.startswith(_CONNECTION_FAILURES) and not is_usable(session):
+            raise
+
         return error.reason or error.sqlstate
     return ""
+
+
+def is_usable(session: SqlSession) -> bool:
+    """Return whether the session is still connected, and not in a failed transaction."""
+    try:
+        session.execute("select 1")
+    except StatementFailed:
+        return False
+
+    return True
 
 
 def split_identifiers(text: str) -> tuple[str, ...]:

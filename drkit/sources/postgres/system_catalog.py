@@ -429,7 +429,7 @@ def _setting_statements(database: str, original: Mapping[str, Any], current: Map
         for value in values:
             name = value.partition("=")[0]
             if name == "search_path" or (role, name) not in own:
-                statements.append(_setting_statement(database, role, value))
+                statements.append(setting_statement(database, role, value))
 
     return statements
 
@@ -446,7 +446,8 @@ def _grant_statement(database: str, grantee: str | None, privilege: str, grantab
     )
 
 
-def _setting_statement(database: str, role: str | None, value: str) -> str:
+def setting_statement(database: str, role: str | None, value: str) -> str:
+    """Return the statement that stores ``NAME=VALUE`` for a quoted database, and for one role in it or for all."""
     key, _, text = value.partition("=")
     items = parse_list_setting(text) if key in _LIST_SETTINGS else [text]
     # Custom settings of extensions and applications have dotted names.

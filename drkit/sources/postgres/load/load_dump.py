@@ -30,6 +30,7 @@ from drkit.sources.postgres.dump_format import (
 )
 from drkit.sources.postgres.load import pg_restore
 from drkit.sources.postgres.load.adapt_entries import MISSING_COLLATION, EntryAdapter, find_late_tables
+from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
 from drkit.sources.postgres.load.entry_runner import (
     EntryRunner,
     LogIn,
@@ -60,6 +61,8 @@ _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _NOT_POPULATED = "has not been populated"
 _DENIED = ("permission denied", "only superuser")
+_END_OF_ROWS = b"\\.\n\n\n"
+"""pg_dump ends the rows of each table with this (``dumpTableData_copy``)."""
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
 _DISABLED_SUBSCRIPTION = (
@@ -91,6 +94,11 @@ class RefusedObject:
         public = public_statement(self.statement)
         return self.advice or (public if public == self.statement else f"{public} {_HIDDEN_HINT}")
 
+    @property
+    def needs_privileges(self) -> bool:
+        """Whether a superuser could have restored it."""
+        return self.reason.startswith((*_DENIED, "must be "))
+
     def __str__(self) -> str:
         return f"{self.what}: {self.reason}"
 
@@ -113,6 +121,10 @@ def _is_event_trigger(entry: TocEntry) -> bool:
     """Return whether the entry must come last. A trigger that is enabled ALWAYS fires even in a neutralized session."""
     is_label = entry.kind in ("COMMENT", "SECURITY LABEL") and entry.tag.startswith(b"EVENT TRIGGER ")
     return is_label or entry.kind == "EVENT TRIGGER"
+
+
+def _as_script(statements: Sequence[str]) -> str:
+    return "".join(f"{statement};" for statement in statements)
 
 
 def _is_denied(error: RestoreError) -> bool:
@@ -146,8 +158,7 @@ class DumpLoad:
         self._tables = {split_identifiers(name): name for name in details.tables}
         self.result = LoadResult()
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
-        if session.execute("select 1 from pg_default_acl").fetchall():
-            self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
+        self._defaults = DefaultPrivileges(session)
         self._schemas = SchemaPrivileges(session, dump.toc, details)
         self._early_ids: set[int] = set()
         self._needs_load_role = needs_load_role(dump.toc, session)
@@ -160,8 +171,13 @@ class DumpLoad:
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
         self._schemas.prepare()
-        entries = [self._adapt(entry) for entry in sorted(self._toc.entries, key=_is_event_trigger)]
-        entries.append(statement_entry(self._toc, 1, extensions.require_tables_statement(self._details)))
+        entries = [
+            statement_entry(self._toc, 1, _as_script(self._defaults.suspend_statements)),
+            *(self._adapt(entry) for entry in self._toc.entries if not _is_event_trigger(entry)),
+            statement_entry(self._toc, 2, _as_script(self._defaults.resume_statements)),
+            *(self._adapt(entry) for entry in self._toc.entries if _is_event_trigger(entry)),
+            statement_entry(self._toc, 3, extensions.require_tables_statement(self._details)),
+        ]
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
         if status != 0 and not pg_restore.is_refusal(stderr):
             raise pg_restore.restore_error(status, stderr)
@@ -183,7 +199,8 @@ class DumpLoad:
                 runner = stack.enter_context(open_restricted_runner(self._dump, self._program, self._session, log_in))
                 self._runner = runner or direct
                 self.result.warnings += [] if runner else [_UNRESTRICTED]
-            self._create_tables()
+            with self._defaults.suspended():
+                self._create_tables()
             before_rows()
             self._fill_tables(jobs=jobs)
             self._report(self._runner.finish())
@@ -219,7 +236,7 @@ class DumpLoad:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
         # A domain's check may read a table that is loaded later, and cannot be added again if an array uses the domain.
         errors = self._repeat_early([*self._run(data), *self._run(late)], _violates_domain)
-        errors = self._reload_refused_rows(errors)
+        errors = self._reload_refused_rows([error for error in errors if not self._has_refused_no_rows(error)])
         self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
@@ -307,6 +324,15 @@ class DumpLoad:
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
 
+    def _has_refused_no_rows(self, error: RestoreError) -> bool:
+        """Return whether the user may not write an extension's table, of which the dump has no rows anyway."""
+        entry = self._entry(error)
+        if entry is None or entry.kind != TABLE_DATA or not _is_denied(error):
+            return False
+
+        belongs_to_extension = self._toc.name(entry) not in self._tables
+        return belongs_to_extension and sum(map(len, self._dump.table_data(entry))) == len(_END_OF_ROWS)
+
     def _replace_missing_locales(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Give refused collations the database's locale, repeat what needed them, and return the remaining errors."""
         entries = {entry.id: entry for entry in map(self._entry, errors) if entry}
@@ -374,6 +400,8 @@ class DumpLoad:
                 remaining.append(error)
                 continue
             what = f"privileges on {'.'.join(filter(None, self._toc.name(entry)))}"
+            if entry.kind == "DEFAULT ACL":
+                what = f"{self._toc.text(entry.tag).lower()} of {self._toc.text(entry.owner)}"
             for statement in split_statements(self._toc.text(entry.definition)):
                 if statement.startswith("SET SESSION AUTHORIZATION"):
                     self.result.warnings.append(f"{what} are granted by the owner, not by {statement.split(' ', 3)[3]}")

@@ -18,6 +18,7 @@ from drkit.cluster.sql.sql_session import (
     ManagedSession,
     SqlSession,
     StatementFailed,
+    is_usable,
     quote_identifier,
     quote_literal,
     try_statement,
@@ -79,12 +80,15 @@ select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
 
 def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *, strict: bool) -> None:
     """Raise ``RestoreFailed`` if anything was refused in a strict restore."""
-    if strict and refused:
-        reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
-        raise RestoreFailed(
-            f"{server.display_name}: PostgreSQL refused {reasons}",
-            "to restore everything else, add --accept-data-loss when you continue",
-        )
+    if not (strict and refused):
+        return
+
+    reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
+    hint = "to restore everything else, add --accept-data-loss when you continue"
+    if any(item.needs_privileges for item in refused):
+        hint = f"use a dsn of a superuser; or, {hint}"
+
+    raise RestoreFailed(f"{server.display_name}: PostgreSQL refused {reasons}", hint)
 
 
 def create_database(database: TargetDatabase) -> list[str]:
@@ -373,7 +377,12 @@ class _DatabaseLoad:
         source, origin = self.database.source, self.origin
         program = server.pg_restore(self._major(session))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
-            yield DumpLoad(dump, program, session, DumpDetails.of(source))
+            try:
+                yield DumpLoad(dump, program, session, DumpDetails.of(source))
+            except RestoreFailed as error:
+                # A restart ends this session too. Code in the dump that ends only its own would do so again.
+                error.transient = error.transient or not is_usable(session)
+                raise
 
 
 def analyze_database(database: TargetDatabase) -> list[str]:

@@ -159,6 +159,18 @@ def _check_new_database(session: SqlSession, server: DatabaseServer, database: T
     if denied := _list_unobtainable_extensions(session, server, database):
         raise _extensions_denied(session, server, denied, _preparation_hint(session, server, database))
 
+    if database_exists(session, server.database):
+        _require_settings(session, server, database)
+
+
+def _require_settings(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    """Refuse to replace a live database with one that lacks settings which an administrator has made."""
+    if denied := target_fit.list_denied_settings(session, server.database, database.details):
+        raise PreflightFailed(
+            f"{server.display_name}: {_current_user(session)} may not restore the settings {', '.join(denied)}",
+            "use a dsn of a superuser; or add --accept-data-loss, and have a superuser set them afterwards",
+        )
+
 
 def _check_prepared_database(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     if list_reasons_to_recreate(session, server, database):

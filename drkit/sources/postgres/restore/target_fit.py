@@ -82,7 +82,7 @@ def list_denied_here(session: SqlSession, details: DumpDetails) -> list[str]:
         return []
 
     absent = details.versions.extensions.keys() - extensions.installed_versions(session).keys()
-    return sorted(name for name in absent if _is_denied(session, name))
+    return sorted(name for name in absent if _is_extension_denied(session, name))
 
 
 def list_denied_in_new_database(session: SqlSession, server: DatabaseServer, details: DumpDetails) -> list[str]:
@@ -105,9 +105,25 @@ def list_denied_in_new_database(session: SqlSession, server: DatabaseServer, det
 def _find_allowed(server: DatabaseServer, names: set[str]) -> set[str]:
     with suppress(SourceFailed), closing(server.connect()) as session:
         absent = names - extensions.installed_versions(session).keys()
-        return {name for name in absent if not _is_denied(session, name)}
+        return {name for name in absent if not _is_extension_denied(session, name)}
 
     return set()
+
+
+def list_denied_settings(session: SqlSession, database: str, details: DumpDetails) -> list[str]:
+    """Return the names of the original's settings that the user may not give to this database, which they own."""
+    if _is_superuser(session):
+        return []
+
+    denied = []
+    for role, settings in details.properties["settings"]:
+        for setting in settings:
+            statement = system_catalog.setting_statement(quote_identifier(database), role, setting)
+            if _is_denied(session, statement):
+                name, _, _value = setting.partition("=")
+                denied.append(f"{name} for {role}" if role else name)
+
+    return denied
 
 
 def template_provides(server: DatabaseServer, details: DumpDetails, names: Iterable[str]) -> bool:
@@ -126,12 +142,16 @@ def _is_superuser(session: SqlSession) -> bool:
     return bool(is_superuser)
 
 
-def _is_denied(session: SqlSession, extension: str) -> bool:
-    """Try to create an extension, and roll that back. The load reports any other reason for a refusal."""
+def _is_extension_denied(session: SqlSession, name: str) -> bool:
+    return _is_denied(session, f"create extension {quote_identifier(name)} cascade")
+
+
+def _is_denied(session: SqlSession, statement: str) -> bool:
+    """Try a statement, and roll it back. The load reports any other reason for a refusal."""
     session.execute("begin read write")
     try:
         session.execute("set local search_path = public, pg_catalog")
-        session.execute(f"create extension {quote_identifier(extension)} cascade")
+        session.execute(statement)
     except StatementFailed as error:
         return error.sqlstate == INSUFFICIENT_PRIVILEGE
     finally:
