@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,8 +15,10 @@ import pytest
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.target_database import check_database
+from drkit_lab.ports import free_port
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
-from tests.support.site import Site
+from tests.support.site import Site, finish
+from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -222,7 +223,7 @@ def test_foreign_server_that_is_down_costs_only_statistics(
     assert "public.event has no statistics" in str(result.warnings)
 
 
-def test_load_starts_again_after_the_server_has_ended_all_sessions(
+def test_load_starts_again_after_an_outage_of_the_server(
     source: CaseServer, target: CaseServer, tmp_path: Path
 ) -> None:
     source.create("""create function wait_while_held() returns bool return
@@ -231,19 +232,27 @@ def test_load_starts_again_after_the_server_has_ended_all_sessions(
         insert into item values (1)""")
     site = Site(tmp_path, source.postgres, forked=True)
     site.write({"shop": NAME}, targets={"shop": NAME})
-    (site.path / "to-0.dsn").write_text(target.postgres.address(NAME))
     site.run("backup")
+
+    port = free_port()
+    (site.path / "to-0.dsn").write_text(replace(target.postgres, port=port).address(NAME))
     target.sql("create role hold", "postgres")
 
-    with ThreadPoolExecutor() as pool:
-        restore = pool.submit(site.run, "restore", "--to", "spare")
+    with cutting_proxy(target.postgres.port, port=port):
+        restore = site.start("restore", "--to", "spare")
         waiting = "select 1 from pg_stat_activity where wait_event = 'PgSleep'"
-        until(lambda: restore.done() or target.sql(waiting, "postgres"), 300, 0.2)
+        until(lambda: restore.poll() is not None or target.sql(waiting, "postgres"), 300, 0.2)
 
-        target.sql("drop role hold", "postgres")
-        target.sql(_END_ALL_SESSIONS, "postgres")
+    # As during a restart, the port is closed and all sessions end.
+    target.sql("drop role hold", "postgres")
+    target.sql(_END_ALL_SESSIONS, "postgres")
+    assert restore.stderr
+    assert any("Connection refused" in line for line in restore.stderr)
 
-    assert "retrying" in restore.result().err
+    with cutting_proxy(target.postgres.port, port=port):
+        result = finish(restore)
+
+    assert result.status == 0, result.err
     assert target.sql("table item") == [(1,)]
 
 

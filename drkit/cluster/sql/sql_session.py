@@ -165,6 +165,11 @@ def indicates_server_loss(message: str) -> bool:
     return _SERVER_LOST.search(message) is not None
 
 
+def indicates_closed_port(message: str) -> bool:
+    """Return whether an error message says that nothing listens: the server is down, or its address is wrong."""
+    return "Connection refused" in message
+
+
 def try_statement(session: SqlSession, statement: str) -> str:
     """Run one statement, which may come from a dump, and return the reason if PostgreSQL refuses it.
 

@@ -11,7 +11,7 @@ from threading import Event
 from typing import Any
 
 from drkit.cluster.sql.connection import Dsn, ServerAddress, parse_dsn
-from drkit.cluster.sql.sql_session import indicates_server_loss
+from drkit.cluster.sql.sql_session import indicates_closed_port, indicates_server_loss
 from drkit.common.config import secrets
 from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
@@ -34,7 +34,7 @@ def _classify_errors(server_reached: Event) -> Iterator[None]:
     try:
         yield
     except SourceFailed as error:
-        is_down = "Connection refused" in error.message
+        is_down = indicates_closed_port(error.message)
         if indicates_server_loss(error.message) or (server_reached.is_set() and is_down):
             server_reached.set()
             raise SourceInterrupted(error.message, error.hint) from error

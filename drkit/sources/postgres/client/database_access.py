@@ -14,7 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
-from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
+from drkit.cluster.sql.sql_session import (
+    ManagedSession,
+    QueryResult,
+    StatementFailed,
+    TableScan,
+    indicates_closed_port,
+    indicates_server_loss,
+)
 from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError, SourceFailed
@@ -172,8 +179,10 @@ class NetworkDatabase:
         try:
             return PsycopgSession(self.dsn.connect())
         except psycopg.Error as error:
+            reason = process.tail(str(error))
+            may_be_restarting = indicates_closed_port(reason) or indicates_server_loss(reason)
             raise SourceFailed(
-                f"{self.display_name}: {process.tail(str(error))}", "check the dsn, then run: drkit check"
+                f"{self.display_name}: {reason}", "check the dsn, then run: drkit check", transient=may_be_restarting
             ) from error
 
     @contextmanager
