@@ -164,7 +164,7 @@ def _check_new_database(session: SqlSession, server: DatabaseServer, database: T
 
 
 def _require_settings(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    """Refuse to replace a live database with one that lacks settings which an administrator has made."""
+    """Refuse to replace a live database with one that is missing settings which an administrator has made."""
     if denied := target_fit.list_denied_settings(session, server.database, database.details):
         raise PreflightFailed(
             f"{server.display_name}: {_current_user(session)} may not restore the settings {', '.join(denied)}",
