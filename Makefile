@@ -63,17 +63,17 @@ test: setup ## lint, run the quick tests, and lose and restore a cluster if Dock
 		$(MAKE) test-quick DOCKER_OPTION=--no-docker; \
 	fi
 
-# The cluster spends much of its time waiting, so the checks that have no deadline run beside it.
-.PHONY: test-quick test-cluster test-static
+# The other checks use the processors while the cluster waits.
+.PHONY: test-quick test-quick-lab test-quick-processes
 test-quick:
-	@$(MAKE) --jobs=2 test-cluster test-static
-	@$(IN_PARALLEL) --stage=quick
+	@$(MAKE) --jobs=2 test-quick-lab test-quick-processes
 
-test-cluster:
+test-quick-lab:
 	@$(ONE_AT_A_TIME) --stage=quick $(DOCKER_OPTION)
 
-test-static:
-	@nice $(MAKE) lint docs
+test-quick-processes:
+	@tools/in-background $(MAKE) lint docs
+	@tools/in-background $(IN_PARALLEL) --stage=quick
 
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
