@@ -54,7 +54,23 @@ _SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%
 _JOB_SECONDS = 900
 
 
+@pytest.mark.parametrize("world", [1], ids=["one worker"], indirect=True)
 def test_life_in_the_cluster(world: World) -> None:
+    machine = install_from_the_readme(world)
+    archive_the_wal(world, machine)
+
+    world.write("before the disaster")  # after the last dump, so only the WAL has the row
+    written = time.monotonic()
+    machine.type("drkit schedule once backup/cluster")
+    until(lambda: time.monotonic() - written > wal_lag(world), 300, 5)
+
+    machine = survive_a_disaster(world, machine)
+    continue_after_the_restore(world, machine)
+    uninstall(world, machine)
+
+
+@pytest.mark.hours
+def test_life_with_drills_patches_the_console_and_a_large_volume(world: World) -> None:
     machine, album = install_from_the_readme(world), PhotoAlbum(world)
     album.deploy()
     turn_everything_on(world, machine)
@@ -72,14 +88,23 @@ def test_life_in_the_cluster(world: World) -> None:
     assert restore_with_borg_alone(machine) == files
     restore_a_photo_in_a_job(album, machine)
     until(lambda: time.monotonic() - written > wal_lag(world), 180, 2)
-    key = machine.read("/media/OTHER_DRIVE/*")
-    machine = restore_on_blank_machine(world, machine)
-    machine.write("key", key)
-    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
-    world.assert_nothing_is_lost()
+
+    machine = survive_a_disaster(world, machine)
     assert album.run(DESCRIBE_FILES) == files
     continue_after_the_restore(world, machine)
     uninstall(world, machine)
+
+
+def survive_a_disaster(world: World, old_machine: AdminMachine) -> AdminMachine:
+    """Lose everything but the two drives, and return the machine that has restored the cluster."""
+    key = old_machine.read("/media/OTHER_DRIVE/*")
+
+    machine = restore_on_blank_machine(world, old_machine)
+    machine.write("key", key)
+    machine.type("mkdir /media/DRIVE /media/OTHER_DRIVE\nmv key /media/OTHER_DRIVE/k3s.escrow-key")
+    world.assert_nothing_is_lost()
+
+    return machine
 
 
 def install_from_the_readme(world: World) -> AdminMachine:
@@ -100,6 +125,19 @@ def install_from_the_readme(world: World) -> AdminMachine:
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     assert "no check failed" in machine.type(documented("cronjobs/README.md", "helm test"))
     return machine
+
+
+def archive_the_wal(world: World, machine: AdminMachine) -> None:
+    """Turn on WAL archiving, and let a CronJob make the last dump."""
+    now = f"{datetime.now(UTC):%-M %-H} * * *"
+    changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
+    changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
+    edit(machine, changes)
+    upgrade(machine)
+
+    make_due(world, "backup-databases")
+    assert await_job(world, "backup-databases") == "Complete", logs(world, "backup-databases")
+    until(lambda: wal_lag(world) < float("inf"), 300, 5)
 
 
 def turn_everything_on(world: World, machine: AdminMachine) -> None:
@@ -353,9 +391,14 @@ def writing(world: World) -> Iterator[None]:
 
 
 @pytest.fixture
-def world(lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]) -> Iterator[World]:
+def world(
+    request: pytest.FixtureRequest, lab_user: LabUser, docker_engine: DockerClient, admin_image: Callable[[], str]
+) -> Iterator[World]:
+    """Yield a cluster with two workers, or with as many as the test's parameter says."""
+    workers = getattr(request, "param", 2)
+
     def build_images() -> str:
         return concurrently(admin_image, lambda: subprocess.check_output([ROOT / "tools/image"], text=True))[0]
 
-    with open_world(lab_user, docker_engine, build_images, agents=2) as opened:
+    with open_world(lab_user, docker_engine, build_images, agents=workers) as opened:
         yield opened
