@@ -122,6 +122,7 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
     assert "loses the values of `app`.`moods`.`mood`" in str(entry.details["warnings"])
 
 
+@pytest.mark.hours
 def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
     sql = partial(run_sql, pod, "mariadb")
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
@@ -308,6 +309,7 @@ def test_mongodb_collection_that_the_oplog_drops_is_not_expected(pod: CommandPod
     assert "shop.orders" not in count_records(read_mongodb, io.BytesIO(dump.replace(b"others", b"orders")))
 
 
+@pytest.mark.hours
 def test_refused_mongodb_items_are_named_and_the_rest_is_restored(pod: CommandPod, tmp_path: Path) -> None:
     (tmp_path / "schema").mkdir()
     for name, metadata in {

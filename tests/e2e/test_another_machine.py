@@ -24,6 +24,7 @@ def _wipe_machine(site: Site, target: str) -> Path:
     return public_key
 
 
+@pytest.mark.hours
 def test_points_are_not_trusted_without_a_pinned_key(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")

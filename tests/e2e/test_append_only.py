@@ -130,6 +130,7 @@ def test_deleted_point_stops_prune_and_the_runbook_recovers_it(append_only: Appe
     append_only.site.run("verify", "--deep")
 
 
+@pytest.mark.hours
 def test_another_machine_detects_a_deleted_point_it_never_saw(append_only: AppendOnlySite) -> None:
     """The next descriptor tells the pruning machine which archives should exist."""
     one_database = append_only.site.config.read_text()
@@ -144,6 +145,7 @@ def test_another_machine_detects_a_deleted_point_it_never_saw(append_only: Appen
     assert all(f"{name} is missing" in message for name in archives)
 
 
+@pytest.mark.hours
 def test_replaced_archive_stops_prune_even_without_local_state(append_only: AppendOnlySite) -> None:
     point = append_only.backup()
     shutil.rmtree(append_only.site.path / "state/drkit/vaults")
@@ -153,6 +155,7 @@ def test_replaced_archive_stops_prune_even_without_local_state(append_only: Appe
     assert f"{archive} was replaced" in append_only.assert_prune_refuses()
 
 
+@pytest.mark.hours
 def test_forged_descriptor_with_a_genuine_summary_stops_prune(append_only: AppendOnlySite) -> None:
     point = append_only.backup()
     (name,) = [name for name in append_only.archives(point) if name.endswith(".point")]
@@ -166,6 +169,7 @@ def test_forged_descriptor_with_a_genuine_summary_stops_prune(append_only: Appen
     assert point in append_only.assert_prune_refuses()
 
 
+@pytest.mark.hours
 def test_accepted_loss_no_longer_stops_prune(append_only: AppendOnlySite) -> None:
     first, second = append_only.backup(), append_only.backup()
     (archive,) = [name for name in append_only.archives(second) if "small-sources" in name]

@@ -130,9 +130,8 @@ def install_from_the_readme(world: World) -> AdminMachine:
 def archive_the_wal(world: World, machine: AdminMachine) -> None:
     """Turn on WAL archiving, and let a CronJob make the last dump."""
     now = f"{datetime.now(UTC):%-M %-H} * * *"
-    changes: dict[KeyPath, Any] = {("vaults", name, "schedule"): now for name in ("cluster", "databases")}
-    changes[("databases",)] = [{"cnpg": "postgres/main-db", "continuous": True}]
-    edit(machine, changes)
+    archived = {"cnpg": "postgres/main-db", "continuous": True}
+    edit(machine, {("vaults", "databases", "schedule"): now, ("databases",): [archived]})
     upgrade(machine)
 
     make_due(world, "backup-databases")

@@ -166,6 +166,7 @@ def test_database_clients_stay_suspended_until_released(exported: Exported, new_
         assert runner.texts("warning") == []
 
 
+@pytest.mark.hours
 def test_missing_object_is_named_and_changed_object_warns(
     exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +261,7 @@ def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: E
         reapply_patches(new_cluster.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
 
 
+@pytest.mark.hours
 def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane) -> None:
     node = LocalNode("server-1")
     with ExitStack() as stack:

@@ -93,6 +93,7 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
             assert pod.run(*root, "my shop", stdin="INSERT INTO orders (id) VALUES (4); SELECT * FROM `log (1)`") == "4"
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("preset", ["mariadb", "mysql"])
 def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: Path, preset: str) -> None:
     def sql(script: str) -> str:

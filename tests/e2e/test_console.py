@@ -160,6 +160,7 @@ def follow_a_restore(site: Site, page: Page, console: Console) -> None:
     assert page.evaluate("window.wasNotReloaded")
 
 
+@pytest.mark.hours
 def test_page_says_when_it_waits_and_when_it_is_stale(site: Site, shop: str, page: Page) -> None:
     site.run("backup")
     page.clock.install()

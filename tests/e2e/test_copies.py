@@ -203,7 +203,7 @@ def copied(site: Site, small_database: str, absent_database: Callable[..., str],
     return point, target
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_a_restore_from_the_copy_names_the_copy(site: Site, copied: tuple[str, str]) -> None:
     _, target = copied
     assert "from copy offsite;" in site.run("restore", "--to", "spare", "--from-vault", "offsite").out

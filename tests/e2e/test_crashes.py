@@ -75,6 +75,7 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
@@ -91,7 +92,9 @@ def test_interrupted_backup_exits_130_and_removes_its_archives(
     site.run("backup")
 
 
-@pytest.mark.parametrize("option", [["--resume"], []], ids=["resumed", "restarted"])
+@pytest.mark.parametrize(
+    "option", [["--resume"], pytest.param([], marks=pytest.mark.hours)], ids=["resumed", "restarted"]
+)
 def test_killed_restore_publishes_nothing_and_the_next_run_completes(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], option: list[str]
 ) -> None:
@@ -113,6 +116,7 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
+@pytest.mark.hours
 def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: Callable[..., str]) -> None:
     target = database()
     site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
@@ -129,6 +133,7 @@ def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: 
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
+@pytest.mark.hours
 def test_database_created_during_the_restore_is_not_overwritten(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
@@ -166,6 +171,7 @@ def _has_sessions(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals

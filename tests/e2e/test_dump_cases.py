@@ -64,7 +64,7 @@ def each_case_by(*routes: tuple[str, bool]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("case", "route", "exists"), combinations)
 
 
-@each_case_by(("dsn", False), ("pod", True))
+@each_case_by(("pod", True))  # test_deep_verification loads each case into a new database
 def test_case_is_restored(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:
@@ -72,7 +72,7 @@ def test_case_is_restored(
 
 
 @pytest.mark.hours
-@each_case_by(("dsn", True), ("pod", False), ("directory", False))
+@each_case_by(("dsn", False), ("dsn", True), ("pod", False), ("directory", False))
 def test_case_is_restored_by_the_other_routes(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:
@@ -182,6 +182,7 @@ def test_extension_bound_to_the_database_name(
     assert "a scratch server cannot test extension" in report.warnings[0]
 
 
+@pytest.mark.hours
 def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Since version 17, pg_restore sends a setting that older servers do not know."""
     find = programs.find_client

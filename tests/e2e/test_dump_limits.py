@@ -49,6 +49,7 @@ def test_ten_thousand_tables_with_default_settings(source: CaseServer, target: C
     assert target.sql("select count(*) from pg_tables where tableowner = 'shop'") == [(10_000,)]
 
 
+@pytest.mark.hours
 def test_tables_that_fit_into_the_lock_table_only_once(lab_directory: Path, tmp_path: Path) -> None:
     with start_server(lab_directory, max_locks_per_transaction="10", max_connections="60") as server:
         create_tables(server, 900, "")

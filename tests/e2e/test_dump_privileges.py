@@ -55,6 +55,7 @@ def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer, 
         session.execute("set session_replication_role = replica; insert into public.invoice default values")
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("grant", ["", "grant usage on schema public to shop"], ids=["as owner", "also by grant"])
 def test_owner_of_the_database_can_use_its_closed_schema(
     source: CaseServer, target: CaseServer, tmp_path: Path, grant: str
@@ -90,6 +91,7 @@ def test_administrator_who_is_no_superuser_restores_the_owners(
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("recreate", ["", "create schema public"], ids=["dropped", "recreated"])
 @pytest.mark.parametrize("change", ["", "revoke all on schema public from public"], ids=["default", "closed"])
 def test_target_was_emptied_by_dropping_public(
@@ -101,6 +103,7 @@ def test_target_was_emptied_by_dropping_public(
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("script", "prepared"),
     [

@@ -82,6 +82,7 @@ def install_extension(source: CaseServer) -> Iterator[Callable[[str], Path]]:
     script.unlink(missing_ok=True)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("route", ROUTES)
 def test_invalid_rows_do_not_cost_the_others(
     source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
@@ -292,6 +293,7 @@ def test_files_with_another_collation_version_are_not_cloned(target: CaseServer)
         cnpg_clone._require_same_collations(access)
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("route", ["dsn", "pod"])
 def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, route: str) -> None:
     with start_server(lab_directory) as server:

@@ -102,6 +102,7 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     blank.run("keys", "open", *args, expect=14)
 
 
+@pytest.mark.hours
 def test_one_command_restores_from_a_bundle(
     owner: Owner, small_database: str, absent_database: Callable[..., str], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -122,6 +123,7 @@ def test_one_command_restores_from_a_bundle(
     assert "--identity" in blank.run(*restore, expect=2).err
 
 
+@pytest.mark.hours
 def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -149,6 +151,7 @@ def test_bundle_detects_a_rolled_back_vault(owner: Owner, small_database: str) -
     assert newest in owner.check(bundle, expect=13)
 
 
+@pytest.mark.hours
 def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -160,6 +163,7 @@ def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small
     assert "rejected the passphrase or key" in owner.check(bundle, expect=12)
 
 
+@pytest.mark.hours
 def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(
     owner: Owner, small_database: str, borg_server: BorgServer
 ) -> None:
@@ -233,6 +237,7 @@ def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small_data
     assert "vaults.databases.borg-key has changed since" in output
 
 
+@pytest.mark.hours
 def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, small_database: str) -> None:
     target = "targets: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
     owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
@@ -290,6 +295,7 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
     assert new != PASSPHRASE
 
 
+@pytest.mark.hours
 def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -311,6 +317,7 @@ def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, sma
     assert f"missing or misread lines (of {len(lines)}): 5, 10\n" in output
 
 
+@pytest.mark.hours
 def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
     owner: Owner, small_database: str, tmp_path_factory: pytest.TempPathFactory, postgres: LabPostgres
 ) -> None:
@@ -377,6 +384,7 @@ def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, s
     owner.site.run("verify")
 
 
+@pytest.mark.hours
 def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
@@ -392,6 +400,7 @@ def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner,
     assert _working_passphrases(owner.site) == ["passphrase"]
 
 
+@pytest.mark.hours
 def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     text = owner.site.config.read_text()

@@ -93,6 +93,7 @@ def test_scheduler_publishes_metrics_after_each_job(site: Site, small_database: 
     assert parse_metrics(file.read_text(), cluster="shop").keys() == pushed.keys()
 
 
+@pytest.mark.hours
 def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small_database: str) -> None:
     extra_yaml = "metrics: {push: 'http://127.0.0.1:1', textfile: drkit.prom}"
     site.write({"first": small_database}, vault=NIGHTLY, extra_yaml=extra_yaml)

@@ -323,6 +323,7 @@ def test_bindings_in_a_living_cluster_are_never_changed(exported: Exported, new_
     assert new_cluster.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"
 
 
+@pytest.mark.hours
 def test_limits_wait_for_a_late_binding(exported: Exported, monkeypatch: pytest.MonkeyPatch) -> None:
     """The LimitRange forbids every update of the claim, also the one that binds it."""
     monkeypatch.setattr("drkit.sources.objects.restore.readiness._POD_SECONDS", 0.0)

@@ -168,6 +168,7 @@ def new_cluster(exported: Exported) -> Iterator[Plane]:
         yield cluster
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("path", "field", "expected"),
     [

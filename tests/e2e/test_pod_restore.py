@@ -196,6 +196,7 @@ def test_error_includes_the_message_of_pg_restore(
     assert not refused.value.transient
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("in_place", [False, True])
 def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
     local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool

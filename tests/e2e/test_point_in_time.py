@@ -166,6 +166,7 @@ def test_the_refusal_of_a_shrunken_dump_offers_the_wal_and_take_overrides_it(sho
     assert shop.restored() == ["dumped"] * 2000
 
 
+@pytest.mark.hours
 def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
     shop.site.run("backup")
     shop.write("after the dump")
@@ -216,6 +217,7 @@ def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: 
     assert shop.sql("show default_transaction_read_only") == "on"
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("scope", ["role postgres", "role postgres in database shop", "database shop", "role all"])
 def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Shop, scope: str) -> None:
     shop.sql(f"alter {scope} set default_transaction_read_only = off")
@@ -257,6 +259,7 @@ def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) ->
     assert back_up_stream(shop.archive, shop.stream)[1] is not None
 
 
+@pytest.mark.hours
 def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 3)
@@ -365,6 +368,7 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
 
 
+@pytest.mark.hours
 def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
     shop.configure("summarize_wal", "on")

@@ -62,6 +62,7 @@ def refusal(history: ServerHistory, reason: str, at: datetime | None = None) -> 
     return restore.value
 
 
+@pytest.mark.hours
 def test_a_dropped_database_comes_back_with_its_last_commit_and_stops_no_other(history: ServerHistory) -> None:
     history.create("blog")
     history.configure({"shop": "shop", "blog": "blog"})
@@ -116,6 +117,7 @@ def test_each_time_is_recovered_on_the_timeline_that_was_current(history: Server
     refusal(history, "its WAL ends before that", datetime.now(UTC))
 
 
+@pytest.mark.hours
 def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: ServerHistory) -> None:
     history.write(1)
     history.wait_for_receiver()
@@ -130,6 +132,7 @@ def test_a_server_that_comes_back_empty_is_restored_only_on_request(history: Ser
     assert history.restored() == [7]
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(("saw_failover", "rows"), [(True, [0, 1]), (False, [0])])
 def test_an_old_primary_that_comes_back_is_an_alarm(
     history: ServerHistory, saw_failover: bool, rows: list[int]

@@ -132,6 +132,7 @@ def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(sho
     assert "has dropped its slot" in " ".join(shop.site.run("schedule", "archive", "--check", expect=3).err.split())
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("spool_is_full", [False, True])
 def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool

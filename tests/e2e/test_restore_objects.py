@@ -81,6 +81,7 @@ def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(
     assert second.equal == len(object_files(exported))
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("after", [3, 60, 150])
 def test_killed_run_is_completed_by_the_next(
     exported: Exported, new_cluster: Plane, tmp_path: Path, after: int
@@ -106,6 +107,7 @@ def test_killed_run_is_completed_by_the_next(
     assert object_files(new_cluster.export()) == object_files(exported)
 
 
+@pytest.mark.hours
 def test_apply_continues_after_an_api_server_crash(exported: Exported, new_cluster: Plane) -> None:
     crashed = threading.Event()
 
@@ -129,6 +131,7 @@ def test_apply_continues_after_an_api_server_crash(exported: Exported, new_clust
     assert object_files(new_cluster.export()) == object_files(exported)
 
 
+@pytest.mark.hours
 def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
     images = dict.fromkeys((POSTGRES, artifacts.CNPG, artifacts.INGRESS, artifacts.APP), "lab/a:17")
     lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))

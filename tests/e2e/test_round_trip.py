@@ -70,6 +70,7 @@ def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: 
     assert site.run("status", "--json", expect=24).json()["sources"][0]["verified_at"] is not None
 
 
+@pytest.mark.hours
 def test_content_fingerprints_match_after_a_restore(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -81,6 +82,7 @@ def test_content_fingerprints_match_after_a_restore(
     site.run("verify", "--deep")
 
 
+@pytest.mark.hours
 def test_staged_dump_restores_and_leaves_the_staging_directory_empty(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -103,6 +105,7 @@ def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site
     site.run("extract", "--into", "out", "--only", "databases", expect=14)
 
 
+@pytest.mark.hours
 def test_restore_at_a_time_takes_the_newest_at_or_before_it(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -273,6 +276,7 @@ alter default privileges grant select on tables to public;
 """
 
 
+@pytest.mark.hours
 def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:

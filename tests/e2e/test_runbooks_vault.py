@@ -49,6 +49,7 @@ def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
         assert connection.execute("select count(*) > 0 from customer").fetchone() == (True,)
 
 
+@pytest.mark.hours
 def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:

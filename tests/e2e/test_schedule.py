@@ -62,6 +62,7 @@ def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str
     assert len(site.points()) == 1
 
 
+@pytest.mark.hours
 def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
     site: Site, small_database: str, borg_server: BorgServer
 ) -> None:
@@ -119,6 +120,7 @@ def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
     assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
 
 
+@pytest.mark.hours
 def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
     site.write({"bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
@@ -179,6 +181,7 @@ def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_databas
         assert child.poll() is None
 
 
+@pytest.mark.hours
 def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: str) -> None:
     site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     address = site.path / "from-0.dsn"

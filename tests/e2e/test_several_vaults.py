@@ -22,7 +22,7 @@ def two_vault_site(site: Site, small_database: str, absent_database: Callable[..
     return site, target
 
 
-@pytest.mark.parametrize("lost", ["vault", "offsite"])
+@pytest.mark.parametrize("lost", ["vault", pytest.param("offsite", marks=pytest.mark.hours)])
 def test_restore_uses_the_other_vault_when_one_is_deleted(two_vault_site: tuple[Site, str], lost: str) -> None:
     site, target = two_vault_site
     backup = site.run("backup", "--json").json()
@@ -48,6 +48,7 @@ def test_restore_uses_the_other_vault_when_one_is_deleted(two_vault_site: tuple[
         assert connection.execute("select count(*), sum(amount) from purchase").fetchone() == (2000, 2001000)
 
 
+@pytest.mark.hours
 def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     two_vault_site: tuple[Site, str],
 ) -> None:
@@ -70,6 +71,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     assert (verification["verified"], len(verification["unreachable"])) == (False, 1)
 
 
+@pytest.mark.hours
 def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: tuple[Site, str]) -> None:
     site, _ = two_vault_site
     site.run("backup")
@@ -81,6 +83,7 @@ def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: t
     assert "incomplete in vault databases: database/shop, globals/shop from vault offsite" in result.err
 
 
+@pytest.mark.hours
 def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], small_database: str) -> None:
     site, _ = two_vault_site
     site.run("backup")

@@ -62,6 +62,7 @@ def test_failure_of_every_database_creates_no_complete_point(site: Site) -> None
     )
 
 
+@pytest.mark.hours
 def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     site: Site, small_database: str, database: Callable[..., str]
 ) -> None:
@@ -94,7 +95,7 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     site.run("verify", "--deep")
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+@pytest.mark.parametrize("is_large", [pytest.param(False, marks=pytest.mark.hours), True], ids=["small", "large"])
 @pytest.mark.parametrize("staging", ["", "staging: dumps\n"], ids=["stream", "directory"])
 def test_dump_is_repeated_after_its_server_restarted(
     site: Site, database: Callable[..., str], staging: str, *, is_large: bool
@@ -125,6 +126,7 @@ def test_wrong_port_is_reported_after_the_retries(site: Site, small_database: st
     assert "retrying in 1 s" in result.err
 
 
+@pytest.mark.hours
 def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str]) -> None:
     name = database("create table doomed as select generate_series(1, 1000) as id; create table kept (id int)")
     site.write({"shop": name})
@@ -189,6 +191,7 @@ def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> C
     return thread.join
 
 
+@pytest.mark.hours
 def test_unusual_names_are_backed_up_verified_and_restored(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:

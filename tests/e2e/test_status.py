@@ -156,6 +156,7 @@ def test_rejected_test_notification_fails_without_leaking_the_url(
     assert "a test notification" in _drain_messages(receiver)[-1][1]
 
 
+@pytest.mark.hours
 def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")

@@ -55,6 +55,7 @@ def test_running_load_is_given_up(site: Site, database: Callable[..., str], spar
     assert count(site, spare["shop"]) == 100
 
 
+@pytest.mark.hours
 def test_long_comment_fails_only_its_database(site: Site, database: Callable[..., str]) -> None:
     comment = "do $$ begin execute format('comment on database %I is %L', "
     comment += "current_database(), repeat(chr(1), 11500000)); end $$"
@@ -81,6 +82,7 @@ def test_all_commands_name_an_emptied_table(site: Site, database: Callable[..., 
     assert "is not empty" in site.run("restore", "--to", "spare", "--point", good, "--plan", expect=16).out
 
 
+@pytest.mark.hours
 def test_missing_secret_fails_only_its_database(
     site: Site, database: Callable[..., str], spare: dict[str, str]
 ) -> None:

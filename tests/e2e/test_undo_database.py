@@ -88,6 +88,7 @@ def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
     assert not shop.run("accept-loss", "--json").json()["losses"]
 
 
+@pytest.mark.hours
 def test_copy_table_and_dropped_database(shop: Site) -> None:
     query(shop, "create database staging template shop", "postgres")
     assert "the previous staging is kept" in shop.run(*UNDO, "--as", "staging").out
@@ -110,6 +111,7 @@ def test_failed_swap_changes_nothing_and_can_be_resumed(shop: Site) -> None:
     assert query(shop) == "good"
 
 
+@pytest.mark.hours
 def test_staging_keeps_its_owner_and_settings(shop: Site) -> None:
     query(
         shop,

@@ -94,6 +94,7 @@ def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki)
     wiki.back_up(*CLUSTER_KINDS)
 
 
+@pytest.mark.hours
 def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     spec = wiki.api.get(WEB)["spec"]
     wiki.write("oops")
@@ -121,6 +122,7 @@ def test_undo_of_a_living_namespace_can_be_undone(wiki: LiveWiki) -> None:
     undo(wiki, "wiki/configmaps", "wiki/deployment.apps/web")
 
 
+@pytest.mark.hours
 def test_names_of_find_work_in_other_commands(wiki: LiveWiki, tmp_path: Path) -> None:
     for pattern, content in {"a.png": "good", "wiki/ConfigMap/settings": "theme: light"}.items():
         (item,) = find_items(wiki.site, pattern, PlainReporter()).items

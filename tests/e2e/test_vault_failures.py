@@ -44,6 +44,7 @@ def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database
     site.run("check", expect=12)
 
 
+@pytest.mark.hours
 def test_unknown_host_key_is_shown_and_can_be_accepted(
     site: Site, small_database: str, borg_server: BorgServer
 ) -> None:
@@ -124,6 +125,7 @@ def test_full_local_disk_is_not_a_full_vault(
     assert "prune" not in result.err
 
 
+@pytest.mark.hours
 def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
     site: Site, database: Callable[..., str], borg_server: BorgServer
 ) -> None:
@@ -258,6 +260,7 @@ def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, 
     site.run("verify", expect=13)
 
 
+@pytest.mark.hours
 def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
@@ -307,6 +310,7 @@ def test_flipped_bit_fails_every_kind_of_verification(
     site.run(*command, expect=13)
 
 
+@pytest.mark.hours
 def test_points_stay_ordered_when_the_clock_goes_back(site: Site, small_database: str) -> None:
     site.write({"shop": small_database})
     site.run("backup")
@@ -339,6 +343,7 @@ datetime.datetime = Shifted
 """
 
 
+@pytest.mark.hours
 def test_prune_uses_the_reserved_space(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}")
     site.run("backup")

@@ -160,6 +160,7 @@ def test_restore_continues_with_the_second_copy(backups: TwoVaultBackups, attack
     assert any("vault databases" in warning and "vault offsite" in warning for warning in report["warnings"])
 
 
+@pytest.mark.hours
 def test_from_vault_uses_no_other_copy(backups: TwoVaultBackups) -> None:
     """A restore from the damaged vault fails, and can be resumed from the other one."""
     backups.content(backups.newest).flip_bit()
@@ -178,6 +179,7 @@ def test_forged_chunk_fails_verification_and_the_rest_is_checked(backups: TwoVau
     assert found["globals/shop in vault databases"]
 
 
+@pytest.mark.hours
 def test_deep_verification_continues_with_the_second_copy(backups: TwoVaultBackups) -> None:
     """The damage is reported, and the point counts as restorable."""
     backups.content(backups.newest).flip_bit()
@@ -317,6 +319,7 @@ def test_every_command_refuses_a_changed_id(backups: TwoVaultBackups) -> None:
     assert borg_segments.read_files(backups.repository) == before
 
 
+@pytest.mark.hours
 def test_recreated_vault_is_used_once_the_old_one_is_forgotten(backups: TwoVaultBackups) -> None:
     """Forgetting needs the cluster's name, and does not let a replay of the old repository pass."""
     backups.drop_offsite()

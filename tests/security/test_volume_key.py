@@ -85,6 +85,7 @@ def test_volume_key_of_init_opens_the_volumes_and_no_vault(setup: Setup, site: S
     assert "can open vault cluster" in setup.check().message
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize(
     ("options", "message"),
     [

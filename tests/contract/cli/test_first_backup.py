@@ -80,6 +80,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
         assert len(text.splitlines()) <= 24, text
 
 
+@pytest.mark.hours
 def test_suggested_commands_work_with_a_configuration_elsewhere(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_reason_of_a_failed_connection_is_reported_once(site: Site, monkeypatch:
     assert drkit(*WRITE_CONFIG, expect=4).stderr.count("FATAL") == 1
 
 
+@pytest.mark.hours
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from tests.support.site import Site
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.hours
 def test_quick_start_then_verification_and_escrow(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:

@@ -90,6 +90,7 @@ def test_large_volume_is_read_only_on_request(world: EveryKind, monkeypatch: pyt
         assert history(world, pattern) == {INVOICE: [point]}
 
 
+@pytest.mark.hours
 def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) -> None:
     def changes(old: str = "") -> set[tuple[str, str]]:
         return {

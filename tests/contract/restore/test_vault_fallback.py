@@ -231,6 +231,7 @@ def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> N
     assert not list((damaged_site.directory / "out").iterdir())
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("options", [(), ("latest",), ("--deep",), ("latest", "--deep")], ids=" ".join)
 def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, options: tuple[str, ...]) -> None:
     """Each copy gets its own result, and ``--from-vault`` restricts the run to one vault."""

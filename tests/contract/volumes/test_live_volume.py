@@ -50,7 +50,7 @@ def change_after_backup(site: VolumeSite) -> VolumeSite:
     return site
 
 
-@pytest.mark.parametrize("path", [".", "db"])
+@pytest.mark.parametrize("path", [pytest.param(".", marks=pytest.mark.hours), "db"])
 @pytest.mark.parametrize(
     ("before", "after"),
     [

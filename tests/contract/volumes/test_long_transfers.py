@@ -80,6 +80,7 @@ def test_reading_continues_after_a_lost_connection(
     assert proxy.cuts == 3
 
 
+@pytest.mark.hours
 def test_unchanged_volume_is_stored_again_if_its_archive_is_gone(site: VolumeSite) -> None:
     settle(site.root)
     first = site.back_up().linked
@@ -183,6 +184,7 @@ def test_restore_blocks_no_writer_and_survives_a_compaction(direct: VolumeSite, 
     assert (len(direct.repository.archives()), contents(direct.root)) == (2, before)
 
 
+@pytest.mark.hours
 def test_stall_ends_a_transfer(direct: VolumeSite, proxy: CuttingProxy) -> None:
     direct.back_up()
     fill(direct.root, 1, 20 * MB)
@@ -197,6 +199,7 @@ def test_stall_ends_a_transfer(direct: VolumeSite, proxy: CuttingProxy) -> None:
         ended.set()
 
 
+@pytest.mark.hours
 def test_node_that_cannot_log_in_to_the_vault_is_relayed(direct: VolumeSite, borg_server: BorgServer) -> None:
     keys = borg_server.directory / "authorized_keys"
     keys.write_text(keys.read_text().splitlines()[0] + "\n")

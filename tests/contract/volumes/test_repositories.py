@@ -78,7 +78,7 @@ def test_deleted_archive_is_reported_and_stops_compaction(site: VolumeSite) -> N
     prune(site.site, SystemClock(), PlainReporter())
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_lost_segment_is_damage_until_it_is_back(site: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
     (site.root / "file").write_bytes(os.urandom(100_000))
     site.back_up()
@@ -125,7 +125,7 @@ def test_archives_of_a_running_backup_do_not_expire() -> None:
     assert expired_archives(present, [], [], NOW) == [f"{old}.checkpoint", old]
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_rotation_changes_the_derived_passphrase_and_can_be_repeated(site: VolumeSite) -> None:
     (site.root / "file").write_text("content")
     site.back_up()

@@ -41,6 +41,7 @@ def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.Fixtur
     assert (site.steps.messages, site.steps.unrestored) == ([], [])
 
 
+@pytest.mark.hours
 @pytest.mark.parametrize("route", ["relayed", "direct"])
 def test_more_small_files_than_one_batch_of_requests_are_restored(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)

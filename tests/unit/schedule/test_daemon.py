@@ -375,7 +375,7 @@ def test_corrupt_record_is_replaced(harness: SchedulerHarness) -> None:
 RUNS, SECONDS, WARM = 1000, 60.0, 100
 
 
-@pytest.mark.slow
+@pytest.mark.hours
 def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
     """Usage after 1000 runs (or one minute) is compared with usage after 100."""
     shared = replace(harness.shared(), program=("true",), listeners=())
