@@ -158,7 +158,6 @@ class DumpLoad:
         self._tables = {split_identifiers(name): name for name in details.tables}
         self.result = LoadResult()
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
-        self._defaults = DefaultPrivileges(session)
         self._schemas = SchemaPrivileges(session, dump.toc, details)
         self._early_ids: set[int] = set()
         self._needs_load_role = needs_load_role(dump.toc, session)
@@ -171,10 +170,11 @@ class DumpLoad:
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
         self._schemas.prepare()
+        defaults = DefaultPrivileges(self._session)
         entries = [
-            statement_entry(self._toc, 1, _as_script(self._defaults.suspend_statements)),
+            statement_entry(self._toc, 1, _as_script(defaults.suspend_statements)),
             *(self._adapt(entry) for entry in self._toc.entries if not _is_event_trigger(entry)),
-            statement_entry(self._toc, 2, _as_script(self._defaults.resume_statements)),
+            statement_entry(self._toc, 2, _as_script(defaults.resume_statements)),
             *(self._adapt(entry) for entry in self._toc.entries if _is_event_trigger(entry)),
             statement_entry(self._toc, 3, extensions.require_tables_statement(self._details)),
         ]
@@ -199,7 +199,7 @@ class DumpLoad:
                 runner = stack.enter_context(open_restricted_runner(self._dump, self._program, self._session, log_in))
                 self._runner = runner or direct
                 self.result.warnings += [] if runner else [_UNRESTRICTED]
-            with self._defaults.suspended():
+            with DefaultPrivileges(self._session).suspended():
                 self._create_tables()
             before_rows()
             self._fill_tables(jobs=jobs)
