@@ -189,7 +189,9 @@ def read_share(vault: Vault, sources: Sequence[SourceEntry], share: RepositorySh
 
 def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, bytes], None], task: Task) -> None:
     """Write the files of a repository that has only this backup. After a compaction or an outage, start again."""
-    content, done, failures = bytearray(), 0, list[DrkitError]()
+    content = bytearray()
+    done = 0
+    failures: list[DrkitError] = []
 
     def write_file(rows: list[str]) -> None:
         nonlocal done

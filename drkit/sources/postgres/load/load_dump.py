@@ -152,7 +152,11 @@ class DumpLoad:
     """
 
     def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: DumpDetails) -> None:
-        self._dump, self._program, self._session, self._details = dump, program, session, details
+        self._dump = dump
+        self._program = program
+        self._session = session
+        self._details = details
+
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
         self._tables = {split_identifiers(name): name for name in details.tables}
@@ -169,6 +173,7 @@ class DumpLoad:
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
+
         self._schemas.prepare()
         defaults = DefaultPrivileges(self._session)
         entries = [
@@ -178,9 +183,11 @@ class DumpLoad:
             *(self._adapt(entry) for entry in self._toc.entries if _is_event_trigger(entry)),
             statement_entry(self._toc, 3, extensions.require_tables_statement(self._details)),
         ]
+
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
         if status != 0 and not pg_restore.is_refusal(stderr):
             raise pg_restore.restore_error(status, stderr)
+
         if status == 0:
             self._report_differences()
             self._schemas.complete()
@@ -236,7 +243,8 @@ class DumpLoad:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
         # A domain's check may read a table that is loaded later, and cannot be added again if an array uses the domain.
         errors = self._repeat_early([*self._run(data), *self._run(late)], _violates_domain)
-        errors = self._reload_refused_rows([error for error in errors if not self._has_refused_no_rows(error)])
+        errors = [error for error in errors if not self._has_refused_no_rows(error)]
+        errors = self._reload_refused_rows(errors)
         self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
