@@ -75,7 +75,6 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_backup_exits_130_and_removes_its_archives(
     site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
@@ -171,7 +170,6 @@ def _has_sessions(site: Site, database: str) -> bool:
     return row is not None and row[0] > 0
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals

@@ -168,7 +168,6 @@ def new_cluster(exported: Exported) -> Iterator[Plane]:
         yield cluster
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize(
     ("path", "field", "expected"),
     [

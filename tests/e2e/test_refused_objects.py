@@ -26,7 +26,6 @@ def test_commands(site: Site, database: Callable[..., str], absent_database: Cal
     assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
 
 
-@pytest.mark.hours
 def test_partial_restore_is_not_called_verified(site: Site, database: Callable[..., str]) -> None:
     site.write({"shop": database(CASES["foreign_key_violation"])})
     site.run("backup")

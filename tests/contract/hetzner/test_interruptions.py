@@ -78,7 +78,6 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
     return requested_resources(create_old_cluster(api), replace=True)
 
 
-@pytest.mark.hours
 @pytest.mark.parametrize("make_desired", [beside_old_cluster, after_total_loss, replacing_old_servers])
 def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
     make_desired: Callable[[HetznerStandIn], DesiredResources],
