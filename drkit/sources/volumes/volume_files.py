@@ -211,7 +211,10 @@ def export_repository(vault: Vault, source: SourceEntry, write: Callable[[str, b
     )
 
     def export_from_the_start() -> None:
+        nonlocal done
+        done = 0
         content.clear()
+
         _run_once(vault, source, export, Value)
 
     try:
