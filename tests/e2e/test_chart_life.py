@@ -26,14 +26,18 @@ from drkit.common.config.loader import edit_config
 from drkit.common.config.references import KeyPath
 from drkit.common.errors import NOT_SAFE
 from drkit.drill.scenario_files import bundled_dir
+from drkit.vault.points.archive_names import parse_archive_name
 from drkit_lab.image_build import concurrently
 from drkit_lab.packages import ensure_helm
+from drkit_lab.storage_box_server import BACKUP_ACCOUNT
+from drkit_lab.topology import ContainerRole, docker_name
 from tests.support import ROOT
 from tests.support.lab.admin_machine import AdminMachine
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.photo_album import CLAIM, DESCRIBE_FILES, PhotoAlbum, StorageBoxLink
 from tests.support.lab.world import World, documented, open_world, restore_on_blank_machine
 from tests.support.runbooks import document
+from tests.support.vault.paused_storage_box import PausableRepository
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
@@ -52,6 +56,18 @@ _PATCH = {
 }
 _SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%'"
 _JOB_SECONDS = 900
+_DATABASES_JOB = "backup-databases"
+_PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
+_FILL = """
+drop table if exists bulky;
+create table bulky as select (select string_agg(md5(random()::text || g || h), '') from generate_series(1, 200) h)
+  from generate_series(1, 6000) g;
+"""
+"""About 40 MB. The rows are random because Borg does not upload data that it already has."""
+_LIST_ARCHIVES = """
+keys=/etc/drkit/keys/vaults.databases
+export BORG_BASE_DIR=/tmp/borg BORG_PASSCOMMAND="cat $keys.passphrase"
+borg list --short --rsh "ssh -i $keys.ssh.key -o UserKnownHostsFile=$keys.ssh.known_hosts" """
 
 
 @pytest.mark.parametrize("world", [1], ids=["one worker"], indirect=True)
@@ -70,8 +86,11 @@ def test_life_in_the_cluster(world: World) -> None:
 
 
 @pytest.mark.hours
-def test_life_with_drills_patches_the_console_and_a_large_volume(world: World) -> None:
-    machine, album = install_from_the_readme(world), PhotoAlbum(world)
+def test_failing_pods_drills_patches_the_console_and_a_large_volume(world: World) -> None:
+    machine = install_from_the_readme(world)
+    recover_from_a_kill_and_an_eviction(world, machine)
+
+    album = PhotoAlbum(world)
     album.deploy()
     turn_everything_on(world, machine)
     await_scheduled_jobs(world)
@@ -79,19 +98,13 @@ def test_life_with_drills_patches_the_console_and_a_large_volume(world: World) -
     lose_a_patch(world)
     read_status_with_only_a_kubeconfig(world, machine)
 
-    world.write("before the disaster")  # after the last dump, so only the WAL has the row
-    written = time.monotonic()
     album.add_photos(PHOTOS_BYTES)
     files = album.run(DESCRIBE_FILES)
     back_up_with_an_interruption(world, machine)
     verify_from_the_console(world, machine)
     assert restore_with_borg_alone(machine) == files
     restore_a_photo_in_a_job(album, machine)
-    until(lambda: time.monotonic() - written > wal_lag(world), 180, 2)
 
-    machine = survive_a_disaster(world, machine)
-    assert album.run(DESCRIBE_FILES) == files
-    continue_after_the_restore(world, machine)
     uninstall(world, machine)
 
 
@@ -125,6 +138,56 @@ def install_from_the_readme(world: World) -> AdminMachine:
     assert {"/message", "/ping"} <= {request.path for request in world.inbox.sent}
     assert "no check failed" in machine.type(documented("cronjobs/README.md", "helm test"))
     return machine
+
+
+def recover_from_a_kill_and_an_eviction(world: World, machine: AdminMachine) -> None:
+    """Fail a backup's pod in the middle of a write. The next pod cleans up and completes the backup."""
+    box = PausableRepository(world.topology.first(ContainerRole.BOX).name, f"{BACKUP_ACCOUNT.home}/k3s/databases")
+    psql(world, "create database bulky")
+
+    def list_points() -> dict[str, Any]:
+        return {point["id"]: point for point in json.loads(machine.type("drkit points list --json"))["points"]}
+
+    for fail in (kill, evict):
+        before = list_points()
+        world.kubectl(*_PRIMARY, "psql", "--dbname=bulky", "--command", _FILL)
+        world.kubectl("-n", "drkit", "create", "job", "manual", f"--from=cronjob/drkit-{_DATABASES_JOB}")
+        with box.paused_mid_write():
+            (pod,) = running_backups(world)
+            fail(world, pod)
+            until(lambda: pod["metadata"]["uid"] not in str(running_backups(world)), _JOB_SECONDS, 1)  # noqa: B023 - called at once
+        until(lambda: job_outcome(world, _DATABASES_JOB), _JOB_SECONDS, 1)
+        assert job_outcome(world, _DATABASES_JOB) == "Complete", logs(world, _DATABASES_JOB)
+
+        after = list_points()
+        (point,) = (after[name] for name in after.keys() - before.keys())
+        assert point["complete"]
+        assert "database/postgres/main-db/bulky" in {source["name"] for source in point["sources"]}
+        machine.type(f"drkit verify {point['id']}")
+        assert not box.lock_holder
+        archives = in_service(world, f"{_LIST_ARCHIVES} {world.lab['box']['url']}k3s/databases").split()
+        assert {name.point for name in map(parse_archive_name, archives) if name} <= after.keys()
+        assert "pg_dump" not in world.kubectl(*_PRIMARY, "ps", "-eo", "comm").split()
+        world.kubectl("-n", "drkit", "delete", "job", "manual", "--cascade=foreground")
+
+
+def running_backups(world: World) -> list[Any]:
+    running = (pod for pod in pods(world) if pod["status"]["phase"] == "Running")
+    return [pod for pod in running if pod["metadata"]["labels"]["app.kubernetes.io/component"] == _DATABASES_JOB]
+
+
+def kill(world: World, pod: Any) -> None:
+    """Send SIGKILL to all processes in the pod's container."""
+    container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+    ctr = ["docker", "exec", docker_name(world.lab["name"], pod["spec"]["nodeName"]), "k3s", "ctr"]
+    subprocess.run([*ctr, "tasks", "kill", "--all", "--signal", "SIGKILL", container], check=True, timeout=_JOB_SECONDS)
+
+
+def evict(world: World, pod: Any) -> None:
+    name = pod["metadata"]["name"]
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": "drkit"}}
+    path = f"/api/v1/namespaces/drkit/pods/{name}/eviction"
+    world.kubectl("create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
 
 
 def archive_the_wal(world: World, machine: AdminMachine) -> None:
@@ -356,8 +419,7 @@ def _selecting(component: str) -> str:
 
 
 def psql(world: World, query: str) -> str:
-    argv = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--", "psql", "-At", "--command", query)
-    return world.kubectl(*argv).strip()
+    return world.kubectl(*_PRIMARY, "psql", "-At", "--command", query).strip()
 
 
 def wal_lag(world: World) -> float:

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from bench.failover import shorten_scenario
 from tests.support.lab.cluster_queries import cluster_status, list_objects
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
@@ -45,7 +46,10 @@ def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) 
 @pytest.mark.usefixtures("operator_stand_in")
 def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -> None:
     before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    shorten_scenario(Path(runner.lab["config"]), "primary-pod-killed", 35)
+
     status, verdict = runner.run("primary-pod-killed")
+
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     promoted = [event["subject"] for event in verdict["recoveries"] if event["kind"] == "promoted"]
     assert promoted
@@ -70,10 +74,14 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     }
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
     before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    shorten_scenario(Path(runner.lab["config"]), "worker-with-primary-down", 90)
+
     status, verdict = runner.run("worker-with-primary-down")
+
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
     assert cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"] != before
@@ -103,12 +111,13 @@ def slow_to_start(runner: DrillRunner) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("slow_to_start")
-def test_application_with_a_single_replica_exceeds_its_window(runner: DrillRunner) -> None:
+def test_application_with_a_single_replica_makes_its_suite_exceed(runner: DrillRunner) -> None:
     zone = runner.lab["dns"]["zone"]
     runner.write_scenario(
         "single-replica",
         f"""
 title: The only pod of an application is deleted
+suite: [evening]
 steady: {{for: 5s}}
 probes:
   - {{kind: http, name: alone, url: "http://docfast-staging.{zone}/health", window: 0.5, session: false}}
@@ -117,13 +126,32 @@ faults:
   - fault: delete-pod
     on: {{pod: any, namespace: docfast-staging, labels: {{app: docfast-staging}}}}
     options: {{grace: 0}}
-    duration: 20s
+    duration: 10s
 """,
     )
-    status, verdict = runner.run("single-replica")
-    assert status == EXCEEDED, verdict["reasons"]
-    assert probe_series(verdict, "alone")["beyond"] > 0
-    assert probe_series(verdict, "replicated")["beyond"] <= 0
+    for name, nodes in {"harmless": 1, "for-a-large-cluster": 9}.items():
+        runner.write_scenario(
+            name,
+            f"""
+title: A worker accepts no new pods
+suite: [evening]
+steady: {{for: 3s}}
+probes: [{{kind: kube-api, window: 60s}}]
+faults: [{{fault: cordon, on: {{node: worker, of_at_least: {nodes}}}, duration: 3s}}]
+""",
+        )
+
+    result = runner.run_command("run", "--suite", "evening")
+
+    suite = result.json()
+    assert (suite["outcome"], result.status) == ("exceeded", EXCEEDED), result.err
+    assert [entry["scenario"] for entry in suite["not_run"]] == ["for-a-large-cluster"]
+
+    verdicts = {verdict["scenario"]: verdict for verdict in suite["verdicts"]}
+    assert verdicts["harmless"]["outcome"] == "passed"
+    assert verdicts["single-replica"]["outcome"] == "exceeded"
+    assert probe_series(verdicts["single-replica"], "alone")["beyond"] > 0
+    assert probe_series(verdicts["single-replica"], "replicated")["beyond"] <= 0
 
 
 @pytest.fixture
@@ -223,9 +251,8 @@ faults:
     assert "confirmed" in " ".join(verdict["reasons"])
 
 
-@pytest.mark.parametrize("fault", ["power-off", "isolate"])
-def test_fault_is_reverted_after_drkit_is_killed(runner: DrillRunner, fault: str) -> None:
-    """A timer on the node, or the watchdog, reverts the fault."""
+def test_fault_is_reverted_after_drkit_is_killed(runner: DrillRunner) -> None:
+    """The watchdog powers the node on. ``test_sigkill_node_fault.py`` tests the timers on a node."""
     zone = runner.lab["dns"]["zone"]
     runner.write_scenario(
         "killed",
@@ -235,7 +262,7 @@ steady: {{for: 3s}}
 probes:
   - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}
 faults:
-  - {{fault: {fault}, on: {{node: worker, name: agent-2}}, duration: 5s}}
+  - {{fault: power-off, on: {{node: worker, name: agent-2}}, duration: 5s}}
 """,
     )
     child = runner.start_until_fault("killed")
@@ -245,31 +272,6 @@ faults:
     undone = runner.run_command("undo")
     assert undone.status == 0, undone.err
     assert undone.json()["failed"] == []
-
-
-def test_suite_outcome_is_the_worst_of_its_drills(runner: DrillRunner) -> None:
-    """A scenario that does not apply to this cluster is skipped."""
-    zone = runner.lab["dns"]["zone"]
-    for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
-        runner.write_scenario(
-            name,
-            f"""
-title: One of a suite
-suite: [evening]
-steady: {{for: 3s}}
-probes:
-  - {{kind: kube-api, at: {"client" if node == "etcd" else "kubeconfig"}}}
-  - {{kind: http, url: "http://docfast.{zone}/health", window: {window}}}
-faults:
-  - {{fault: isolate, on: {{node: {node}}}, duration: 15s}}
-""",
-        )
-    result = runner.run_command("run", "--suite", "evening")
-    total = result.json()
-    outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
-    assert outcomes == {"one": "passed", "two": "exceeded"}, result.err
-    assert (total["outcome"], result.status) == ("exceeded", EXCEEDED)
-    assert [entry["scenario"] for entry in total["not_run"]] == ["three"]
 
 
 def test_concurrent_drill_is_refused_and_names_the_lease_holder(runner: DrillRunner) -> None:

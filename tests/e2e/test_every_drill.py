@@ -22,7 +22,7 @@ THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"
 MAX_ATTEMPTS = 3
 """A drill is invalid if the probes are starved of CPU."""
 
-RUN_UNCHANGED_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down", "node-stalls"}
+RUN_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down", "node-stalls"}
 """By ``test_drills.py``, ``test_guides.py`` and ``test_nightly_drills.py``."""
 SHORT_FAULT = "10s"
 LONGER_FAULTS = {
@@ -35,7 +35,7 @@ LONGER_FAULTS = {
 """These scenarios expect a promotion or an eviction, which takes time."""
 
 SCENARIOS = sorted(
-    {path.stem for path in bundled_dir().glob("*.yaml")} - RUN_UNCHANGED_ELSEWHERE,
+    {path.stem for path in bundled_dir().glob("*.yaml")} - RUN_ELSEWHERE,
     key=lambda name: (name in THREE_SERVER_SCENARIOS, name),
 )
 """Sorted by topology, so that each lab is started once."""

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from bench.failover import shorten_scenario
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running_lab
@@ -262,7 +263,13 @@ def test_drills(lab_owner: Reader, workload: Lab, lab_user: LabUser) -> None:
     runner = DrillRunner(workload, lab_user)
     runner.wait_until_healthy()
     lab_owner.run(f"ln -s {workload['config']}")
-    output = lab_owner.run_example(guide("drills"), may_exit_with=EXCEEDED)
+    shorten_scenario(Path(workload["config"]), "worker-down", 10)
+
+    try:
+        output = lab_owner.run_example(guide("drills"), may_exit_with=EXCEEDED)
+    finally:
+        runner.remove_scenarios()
+
     assert "A worker loses power" in output
     runner.wait_until_healthy()
 

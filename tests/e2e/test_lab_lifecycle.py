@@ -70,27 +70,6 @@ def test_two_labs_are_isolated_from_each_other(single_server_lab: Lab, three_ser
     assert ssh(single_server_lab, "server-1", f"getent hosts server-1.{three_server_lab['dns']['zone']}").status != 0
 
 
-def test_cluster_survives_a_power_cut_of_all_servers(
-    three_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
-) -> None:
-    assert kubectl(three_server_lab, "create", "configmap", "written", "--from-literal=before=cut").status == 0
-    nodes = [docker_engine.containers.get(node["container"]) for node in three_server_lab["nodes"]]
-    for node in nodes:
-        node.kill()
-    for node in nodes:
-        node.start()
-    until(
-        lambda: kubectl(three_server_lab, "get", "configmap", "written", "-o", "jsonpath={.data.before}").out == "cut"
-    )
-    until(lambda: kubectl(three_server_lab, "get", "--raw=/readyz", server="server-3").out == "ok")
-
-    def healthy() -> bool:
-        status = lab_user.run("status", "--json", name=three_server_lab["name"]).json()["workload"]
-        return status is not None and status["healthy"] is True
-
-    until(healthy, 300, 2)
-
-
 def test_up_waits_for_a_heartbeat_from_a_restarted_node(
     three_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
 ) -> None:

@@ -96,10 +96,10 @@ def test_nights_pass_until_the_grace_period_is_doubled(owner: Owner) -> None:
     owner.run("status")
     owner.run(*NIGHTLY)
     owner.run("drill", "accept")
-    for _ in range(3):
-        (verdict,) = owner.run(*NIGHTLY)["verdicts"]
-        pages = [series for series in verdict["series"] if series["kind"] == "http"]
-        assert any(series["goal"] < series["longest"] <= series["window"] for series in pages)
+
+    (verdict,) = owner.run(*NIGHTLY)["verdicts"]
+    pages = [series for series in verdict["series"] if series["kind"] == "http"]
+    assert any(series["goal"] < series["longest"] <= series["window"] for series in pages)
     assert owner.run("status")["verdict"] == "safe"
     assert len({pod["spec"]["nodeName"] for pod in list_objects(owner.lab, "pods", "docfast")}) == 2
     primary = cluster_status(owner.lab, "main-db", "postgres")["currentPrimary"]

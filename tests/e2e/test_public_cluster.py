@@ -217,13 +217,21 @@ def _restore(public: PublicCluster, mode: str) -> RestoredCluster:
     return restored
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_public_cluster_comes_back_behind_its_firewall(public: PublicCluster, mode: str) -> None:
+def _back_up_and_lose(public: PublicCluster) -> None:
     cluster = public.cluster
     _add_vanished_node(cluster)
     assert public.drkit("backup")["complete"]
     destroy_nodes(cluster.engine, cluster.topology, public.api)
-    restored = _restore(public, mode)
+
+
+def test_public_cluster_comes_back_from_its_manifests(public: PublicCluster) -> None:
+    _back_up_and_lose(public)
+    _restore(public, "manifests")
+
+
+def test_public_cluster_comes_back_and_is_audited_and_drilled(public: PublicCluster) -> None:
+    _back_up_and_lose(public)
+    restored = _restore(public, "etcd")
     assert restored.shell("k3s", "kubectl", "delete", "node", SCALED_UP).status == 0
 
     public.drkit("adopt", status=3)  # there is neither escrow nor schedule

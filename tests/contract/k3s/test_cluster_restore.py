@@ -182,7 +182,9 @@ def assert_resumed(first: Node) -> None:
     until(lambda: "changed" in first.get("configmap", "from-file").get("data", {}), what="the changed manifest")
 
 
-def test_three_servers_are_restored_with_quorum(machines: Machines, login: Login, tmp_path: Path) -> None:
+def test_three_servers_are_restored_with_quorum_after_a_wrong_token(
+    machines: Machines, login: Login, tmp_path: Path
+) -> None:
     old = boot_machines(machines, login, "srv1", "srv2", "srv3")
     server, *others = old
     server.configure(cluster_init=True, token=SECRET)
@@ -201,6 +203,8 @@ def test_three_servers_are_restored_with_quorum(machines: Machines, login: Login
     new = boot_machines(machines, login, "new1", "srv1", "srv2")
     work = plan_restore(tmp_path, ordered, new, 3)
     for step in work.steps:
+        if step == "datastore":
+            assert_wrong_token_is_refused(work, login, new[0])
         work.run(step)
     assert new[0].kubectl("get", "configmap/kept").succeeded
     # With three voting members, the cluster survives the loss of one.
@@ -210,6 +214,19 @@ def test_three_servers_are_restored_with_quorum(machines: Machines, login: Login
         lambda: new[1].kubectl("create", "configmap", "without-the-first").succeeded, what="a write without the first"
     )
     machines.remove(*old, *new)
+
+
+def assert_wrong_token_is_refused(work: SteppedRestore, login: Login, server: Node) -> None:
+    settings = work.files[server.name].settings
+    started = time.monotonic()
+
+    with login.host(server.name, server.address) as host:
+        with pytest.raises(WrongKey, match="the token does not decrypt the snapshot"):
+            restore_etcd(host, settings, work.archive, work.restore, token="another-token")
+
+        assert time.monotonic() - started < 120
+        assert host.read(DONE_STAMP) is None
+        assert server.run("test", "-e", snapshot_path(settings)).succeeded
 
 
 def count_voting_members(server: Node) -> int:
@@ -285,32 +302,4 @@ def test_external_postgresql_is_restored_despite_interruptions(
         new.ok("rm", DONE_STAMP, STARTED_STAMP)
         with pytest.raises(TargetNotEmpty, match="holds a cluster's objects"):
             work.load(host)
-    machines.remove(old, new)
-
-
-def test_wrong_token_is_refused_and_restore_can_be_retried(machines: Machines, login: Login, tmp_path: Path) -> None:
-    (old,) = boot_machines(machines, login, "srv1")
-    old.configure(cluster_init=True, token=SECRET)
-    old.start()
-    until(lambda: old.ready_nodes() == {"srv1"}, what="the cluster")
-    old.apply(config_map("kept"))
-    (tmp_path / "backup").mkdir()
-    back_up(tmp_path / "backup", login, [old], [])
-    old.power_off()
-    (new,) = boot_machines(machines, login, "new1")
-    work = plan_restore(tmp_path, [old], [new], 1)
-    for step in ("mark new1", "k3s new1"):
-        work.run(step)
-    server_files = work.files["new1"]
-    with login.host(new.name, new.address) as host:
-        install_k3s.write_node_files(host, server_files)
-        started = time.monotonic()
-        with pytest.raises(WrongKey, match="the token does not decrypt the snapshot"):
-            restore_etcd(host, server_files.settings, work.archive, work.restore, token="another-token")
-        assert time.monotonic() - started < 120
-        assert host.read(DONE_STAMP) is None
-        assert new.run("test", "-e", snapshot_path(server_files.settings)).succeeded
-    for step in work.steps[2:]:
-        work.run(step)
-    assert new.kubectl("get", "configmap/kept").succeeded
     machines.remove(old, new)
