@@ -101,7 +101,7 @@ def test_the_guide_then_a_restore_without_the_vault(
     bucket.destroy()
     restored = site.run("restore", "--to", "spare")
     assert "drkit reads from copy offsite" in restored.err
-    assert "from copy offsite and vault databases;" in restored.out
+    assert "from copy offsite;" in restored.out
     assert purchases(site, target) == 2000
 
 

@@ -208,6 +208,36 @@ def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseS
     check_database(undo, must_be_empty=False, accept_data_loss=True)
 
 
+def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer, tmp_path: Path) -> None:
+    target.create(f"alter role shop createdb; alter database {NAME} set app.original = 1", "owner shop")
+    undo = replace(back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True, is_copy=True)
+    target.sql(f"alter database {NAME} reset all; alter database {NAME} set app.live = 1")
+
+    with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.live$"):
+        check_database(undo, must_be_empty=False)
+
+
+def test_undo_names_the_replication_that_follows_the_previous_database(lab_directory: Path, tmp_path: Path) -> None:
+    with start_server(lab_directory, wal_level="logical") as server:
+        server.create("create subscription feed connection 'host=/none' publication stock with (connect = false)")
+        server.sql("alter subscription feed enable")
+        server.sql("select pg_create_logical_replication_slot('search', 'pgoutput')")
+
+        site = Site(tmp_path, server.postgres, forked=True)
+        site.write({"shop": NAME})
+        site.run("backup")
+
+        undone = site.run("undo", "database/shop", "--confirm", "shop")
+
+        output = " ".join(f"{undone.out} {undone.err}".split())
+        (kept,) = set(re.findall(r"run in (\w+):", output))
+        for statement in set(re.findall(r"ALTER SUBSCRIPTION \S+ DISABLE|SELECT pg_drop\S+", output)):
+            server.sql(statement, kept)
+
+        assert server.sql("select subname from pg_subscription where subenabled") == []
+        assert server.sql("select slot_name from pg_replication_slots") == []
+
+
 def test_foreign_server_that_is_down_costs_only_statistics(
     source: CaseServer, target: CaseServer, tmp_path: Path
 ) -> None:

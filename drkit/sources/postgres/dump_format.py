@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -404,15 +404,16 @@ class DumpReader:
                 self._skip_chunks()
         return entry_ids
 
-    def table_data(self, entry_id: int) -> Iterator[bytes]:
-        """Read the data after the TOC, and yield that of one table."""
+    def table_data(self, entry_ids: Collection[int]) -> Iterator[tuple[int, bytes]]:
+        """Read the data after the TOC, and yield the blocks of these tables, each with its entry id."""
         while self._position < len(self._buffer) or self._next_block():
             kind, number = self._take(1)[0], self._integer()
             if kind == _LARGE_OBJECTS_BLOCK:
                 while self._integer():
                     self._skip_chunks()
-            elif number == entry_id:
-                yield from self._chunks()
+            elif number in entry_ids:
+                for block in self._chunks():
+                    yield number, block
             else:
                 self._skip_chunks()
 

@@ -243,7 +243,7 @@ class DumpLoad:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
         # A domain's check may read a table that is loaded later, and cannot be added again if an array uses the domain.
         errors = self._repeat_early([*self._run(data), *self._run(late)], _violates_domain)
-        errors = [error for error in errors if not self._has_refused_no_rows(error)]
+        errors = self._omit_empty_extension_tables(errors)
         errors = self._reload_refused_rows(errors)
         self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
         self._dump.verify()
@@ -332,14 +332,19 @@ class DumpLoad:
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
 
-    def _has_refused_no_rows(self, error: RestoreError) -> bool:
-        """Return whether the user may not write an extension's table, of which the dump has no rows anyway."""
-        entry = self._entry(error)
-        if entry is None or entry.kind != TABLE_DATA or not _is_denied(error):
-            return False
+    def _omit_empty_extension_tables(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Omit the errors about an extension's table that the user may not write, if the dump has no rows for it."""
+        denied = [entry for error in errors if _is_denied(error) and (entry := self._entry(error))]
+        of_extensions = [
+            entry for entry in denied if entry.kind == TABLE_DATA and self._toc.name(entry) not in self._tables
+        ]
+        if not of_extensions:
+            return errors
 
-        belongs_to_extension = self._toc.name(entry) not in self._tables
-        return belongs_to_extension and sum(map(len, self._dump.table_data(entry))) == len(_END_OF_ROWS)
+        sizes = self._dump.data_sizes(of_extensions)
+        empty_ids = {entry_id for entry_id, size in sizes.items() if size == len(_END_OF_ROWS)}
+
+        return [error for error in errors if error.entry_id not in empty_ids]
 
     def _replace_missing_locales(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Give refused collations the database's locale, repeat what needed them, and return the remaining errors."""

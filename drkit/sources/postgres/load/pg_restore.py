@@ -12,6 +12,7 @@ import os
 import re
 import secrets
 import subprocess
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -208,9 +209,25 @@ class StoredDump:
 
     def table_data(self, entry: TocEntry) -> Iterator[bytes]:
         """Read the dump again, and yield the COPY data of one table."""
+        return (block for _, block in self._read_tables([entry]))
+
+    def data_sizes(self, entries: Sequence[TocEntry]) -> Counter[int]:
+        """Read the dump again, and return the bytes of COPY data that these tables have, by entry id."""
+        sizes: Counter[int] = Counter()
+        for entry_id, block in self._read_tables(entries):
+            sizes[entry_id] += len(block)
+
+        return sizes
+
+    def _read_tables(self, entries: Sequence[TocEntry]) -> Iterator[tuple[int, bytes]]:
         if callable(self._content):
-            return self._open()[1].table_data(entry.id)
-        return file_blocks(self._content / entry.file_name)
+            _, reader = self._open()
+            yield from reader.table_data({entry.id for entry in entries})
+            return
+
+        for entry in entries:
+            for block in file_blocks(self._content / entry.file_name):
+                yield entry.id, block
 
     def run(
         self,

@@ -26,7 +26,13 @@ from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.restore_roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
-from drkit.sources.postgres.restore.swap_database import MAX_NAME_BYTES, find_owner, kept_name, swap_database
+from drkit.sources.postgres.restore.swap_database import (
+    MAX_NAME_BYTES,
+    describe_replication_left_behind,
+    find_owner,
+    kept_name,
+    swap_database,
+)
 from drkit.sources.postgres.restore.target_database import (
     PrimaryDestination,
     TargetDatabase,
@@ -131,8 +137,11 @@ class DatabaseStep(_ServerStep):
         return f"{self.cluster}/{self.database}" if self.cluster else self.database
 
     def target(self, call: StepCall) -> TargetDatabase:
-        swaps = call.context.request.is_undo and self.cluster not in recreated_clusters(call.context)
-        return TargetDatabase(self.destination(call, self.database), call.source, swaps=swaps)
+        request = call.context.request
+        swaps = request.is_undo and self.cluster not in recreated_clusters(call.context)
+        destination = self.destination(call, self.database)
+
+        return TargetDatabase(destination, call.source, swaps=swaps, is_copy=bool(request.new_name))
 
 
 class CreateDatabase(DatabaseStep):
@@ -201,13 +210,20 @@ class LoadDatabase(DatabaseStep):
 
     def find_live(self, context: RestoreContext) -> TargetDatabase | None:
         """Return the database before any step has run, or None if the restore has yet to create its server."""
-        source, swaps = context.sources[self.source], context.request.is_undo
+        destination = self._find_live_destination(context)
+        if destination is None:
+            return None
+
+        request = context.request
+        source = context.sources[self.source]
+        return TargetDatabase(destination, source, swaps=request.is_undo, is_copy=bool(request.new_name))
+
+    def _find_live_destination(self, context: RestoreContext) -> RestoreDestination | None:
         if self.cluster is None:
-            return TargetDatabase(context.shared(_external_databases)[self.database], source, swaps=swaps)
+            return context.shared(_external_databases)[self.database]
         live, namespace = context.shared(LiveObjects), self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
-            primary = PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
-            return TargetDatabase(primary, source, swaps=swaps)
+            return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
         if namespace not in context.plan.namespaces:
             raise PreflightFailed(f"Cluster {self.cluster} not found", f"drkit undo namespace/{namespace}")
         return None
@@ -328,13 +344,18 @@ class RenameDatabase(DatabaseStep):
     title = "give the staging database its final name"
 
     def run(self, call: StepCall) -> RenamedDatabase:
-        database, is_copy = self.target(call), bool(call.context.request.new_name)
+        database = self.target(call)
         name = database.destination.database
         kept = kept_name(name, call.context.restore_id)
-        if replaced := database.swaps and swap_database(database, kept, is_copy=is_copy):
+
+        replaced = database.swaps and swap_database(database, kept)
+        if replaced:
             call.note(f"the previous {name} is kept as database {kept}; drop it when you no longer need it")
+            for warning in describe_replication_left_behind(database, kept):
+                call.warn(warning)
+
         load_and_verify.rename_database(database)
-        return RenamedDatabase(has_own_properties=replaced and is_copy)
+        return RenamedDatabase(has_own_properties=replaced and database.is_copy)
 
 
 class RestoreProperties(DatabaseStep):

@@ -31,6 +31,7 @@ from drkit.sources.postgres.restore.target_database import (
     database_session,
     fetch_one,
     maintenance_session,
+    read_live_properties,
     retry_on_failover,
 )
 
@@ -54,6 +55,11 @@ select case o.type when 'statistics object' then 'statistics' else o.type end, o
    and (classid, objid) not in (select d.classid, d.objid from pg_catalog.pg_depend d where d.deptype = 'e')
  order by o.type <> 'schema', o.type = 'sequence'"""
 
+_ENABLED_SUBSCRIPTIONS = """
+select subname from pg_catalog.pg_subscription join pg_catalog.pg_database d on d.oid = subdbid
+ where subenabled and datname = {}"""
+_LOGICAL_SLOTS = "select slot_name from pg_catalog.pg_replication_slots where database = {}"
+
 
 def kept_name(database: str, restore_id: str) -> str:
     """Return the name under which a replaced database is kept. Backups leave such databases out."""
@@ -70,12 +76,8 @@ def find_owner(server: DatabaseServer) -> str | None:
     return str(row[0]) if row else None
 
 
-def swap_database(database: TargetDatabase, kept: str, *, is_copy: bool) -> bool:
-    """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent.
-
-    Args:
-        is_copy: the backup is of another database, so the live one keeps its owner, privileges and settings.
-    """
+def swap_database(database: TargetDatabase, kept: str) -> bool:
+    """Swap the staging database in, and return whether an old one has got the name ``kept``. Idempotent."""
 
     def step(server: DatabaseServer, _: int) -> bool:
         outside = server.with_database("template1" if server.database == "postgres" else "postgres")
@@ -84,7 +86,7 @@ def swap_database(database: TargetDatabase, kept: str, *, is_copy: bool) -> bool
             if has_own_staging(session, server):
                 require_verified(session, server, staging_name(server.database))
                 properties: Mapping[str, Any] = {**database.details.properties, "comment": None}
-                if is_copy and database_exists(session, server.database):
+                if database.is_copy and database_exists(session, server.database):
                     properties = _hand_over(server, properties["owner"])
                 terminate_stale_sessions(session, staging_server(server))
                 session.execute("begin")  # after an error, the end of the session rolls it back
@@ -98,11 +100,32 @@ def swap_database(database: TargetDatabase, kept: str, *, is_copy: bool) -> bool
     return retry_on_failover(database.destination, step)
 
 
+def describe_replication_left_behind(database: TargetDatabase, kept: str) -> list[str]:
+    """Return a warning for each subscription and logical replication slot that has followed the renamed database."""
+
+    def step(server: DatabaseServer, _: int) -> list[str]:
+        with maintenance_session(server) as session:
+            subscriptions = session.execute(_ENABLED_SUBSCRIPTIONS.format(quote_literal(kept))).fetchall()
+            slots = session.execute(_LOGICAL_SLOTS.format(quote_literal(kept))).fetchall()
+
+        warnings = [
+            f"subscription {name} still writes to {kept}, and {server.database} does not get these rows;"
+            f" run in {kept}: ALTER SUBSCRIPTION {quote_identifier(name)} DISABLE"
+            for (name,) in subscriptions
+        ]
+        warnings += [
+            f"replication slot {name} belongs to {kept} and holds back WAL; set up its consumer again,"
+            f" and run: SELECT pg_drop_replication_slot({quote_literal(name)})"
+            for (name,) in slots
+        ]
+        return warnings
+
+    return retry_on_failover(database.destination, step)
+
+
 def _hand_over(server: DatabaseServer, original_owner: str) -> Mapping[str, Any]:
     """Give the staged objects of the original's owner to the live database's owner. Return the live properties."""
-    with database_session(server) as session:
-        session.execute("set search_path = ''")
-        properties = system_catalog.read_properties(session)
+    properties = read_live_properties(server)
     owner = str(properties["owner"])
     with database_session(staging_server(server)) as session:
         # A superuser has access anyway, and must not become the owner of another role's functions.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
@@ -67,6 +67,8 @@ class TargetDatabase:
     _: KW_ONLY
     swaps: bool = False
     """The dump goes into a staging database even if the database exists, if ``loads_in_place`` permits."""
+    is_copy: bool = False
+    """The backup is of another database, so a live one keeps its owner, privileges and settings."""
 
     @cached_property
     def details(self) -> DumpDetails:
@@ -165,11 +167,22 @@ def _check_new_database(session: SqlSession, server: DatabaseServer, database: T
 
 def _require_settings(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     """Refuse to replace a live database with one that is missing settings which an administrator has made."""
-    if denied := target_fit.list_denied_settings(session, server.database, database.details):
+    properties: Mapping[str, Any] = database.details.properties
+    if database.is_copy:
+        properties = read_live_properties(server)
+
+    if denied := target_fit.list_denied_settings(session, server.database, properties):
         raise PreflightFailed(
             f"{server.display_name}: {_current_user(session)} may not restore the settings {', '.join(denied)}",
             "use a dsn of a superuser; or add --accept-data-loss, and have a superuser set them afterwards",
         )
+
+
+def read_live_properties(server: DatabaseServer) -> Mapping[str, Any]:
+    """Return the owner, privileges and settings of a database that an undo replaces."""
+    with database_session(server) as session:
+        session.execute("set search_path = ''")
+        return system_catalog.read_properties(session)
 
 
 def _check_prepared_database(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:

@@ -110,13 +110,13 @@ def _find_allowed(server: DatabaseServer, names: set[str]) -> set[str]:
     return set()
 
 
-def list_denied_settings(session: SqlSession, database: str, details: DumpDetails) -> list[str]:
-    """Return the names of the original's settings that the user may not give to this database, which they own."""
+def list_denied_settings(session: SqlSession, database: str, properties: Mapping[str, Any]) -> list[str]:
+    """Return the names of the settings that the user may not give to this database, which they own."""
     if _is_superuser(session):
         return []
 
     denied = []
-    for role, settings in details.properties["settings"]:
+    for role, settings in properties["settings"]:
         for setting in settings:
             statement = system_catalog.setting_statement(quote_identifier(database), role, setting)
             if _is_denied(session, statement):
