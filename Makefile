@@ -46,54 +46,43 @@ acceptance: ## test drkit in an empty Hetzner project; states the cost and asks 
 	@$(PYTHON_ENV)/python -m drkit_lab.acceptance $(ARGS)
 
 PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
-# More processes than cores, because many tests wait for servers.
-# A crashed worker ends the run: xdist can wait forever after it has replaced one.
-IN_PARALLEL = tools/tmp-in-memory $(PYTEST) -m 'not (docker or alone)' --junit-xml=build/$@.xml \
-	--numprocesses=3 --dist=loadfile --max-worker-restart=0
-# A second lab would starve the first.
-ONE_AT_A_TIME = $(PYTEST) -m 'docker or alone' --junit-xml=build/$@-serial.xml
 
 test: setup ## lint, run the quick tests, and lose and restore a cluster if Docker can run
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
 	@if tools/engine; then \
-		$(MAKE) test-quick; \
+		$(MAKE) stage STAGE=quick CHECKS='lint docs'; \
 	else \
 		echo 'NOT TESTED, because Docker cannot run here:' >&2; \
 		$(PYTHON_ENV)/python -m pytest --collect-only --quiet --stage=quick -m docker | grep :: >&2; \
-		$(MAKE) test-quick DOCKER_OPTION=--no-docker; \
+		$(MAKE) stage STAGE=quick CHECKS='lint docs' DOCKER_OPTION=--no-docker; \
 	fi
-
-# The other checks use the processors while the cluster waits.
-.PHONY: test-quick test-quick-lab test-quick-processes
-test-quick:
-	@$(MAKE) --jobs=2 test-quick-lab test-quick-processes
-
-test-quick-lab:
-	@$(ONE_AT_A_TIME) --stage=quick $(DOCKER_OPTION)
-
-test-quick-processes:
-	@tools/in-background $(MAKE) lint docs
-	@tools/in-background $(IN_PARALLEL) --stage=quick
 
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
 	@tools/engine
-	@$(MAKE) --jobs=2 test-slow-labs test-slow-processes
-	@$(PYTEST) -m alone --stage=slow --junit-xml=build/$@-alone.xml
-
-# The other tests use the processors while a lab waits.
-.PHONY: test-slow-labs test-slow-processes
-test-slow-labs:
-	@$(PYTEST) -m docker --stage=slow --junit-xml=build/$@.xml
-
-test-slow-processes:
-	@tools/in-background $(IN_PARALLEL) --stage=slow
+	@$(MAKE) stage STAGE=slow
+	@$(PYTEST) -m alone --junit-xml=build/alone.xml
 
 test-hours: setup ## run what CI does not run
-	@$(IN_PARALLEL) --stage=hours
 	@tools/engine
-	@$(ONE_AT_A_TIME) --stage=hours
+	@$(MAKE) stage STAGE=hours
 	@$(PYTHON_ENV)/python -m bench --quick # fails if a part of the benchmark is broken, never because of a timing
+
+# A lab mostly waits, and the other tests use the processors meanwhile.
+.PHONY: stage stage-labs stage-processes
+stage:
+	@$(MAKE) --jobs=2 stage-labs stage-processes
+
+# One test at a time, because a second lab would starve the first.
+stage-labs:
+	@$(PYTEST) --stage=$(STAGE) -m docker --junit-xml=build/$(STAGE)-labs.xml $(DOCKER_OPTION)
+
+# More processes than cores, because many tests wait for servers.
+# A crashed worker ends the run: xdist can wait forever after it has replaced one.
+stage-processes:
+	@$(if $(CHECKS),tools/in-background $(MAKE) $(CHECKS))
+	@tools/in-background tools/tmp-in-memory $(PYTEST) --stage=$(STAGE) -m 'not (docker or alone)' \
+		--junit-xml=build/$(STAGE)-processes.xml --numprocesses=3 --dist=loadfile --max-worker-restart=0
 
 # By default, a run is named after the contents of the checkout, so that a change starts a new one.
 RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
