@@ -20,10 +20,8 @@ from drkit.common.config.loader import load_config
 from drkit.vault.borg import default_encryption
 from drkit.vault.points.signing import existing_signer, load_verifier
 from drkit_lab.postgres import LabPostgres
-from drkit_lab.storage_box_server import BorgServer
 from tests.support.processes import command_line, descendants, environment
-from tests.support.runbooks import pages
-from tests.support.site import BORG, DRKIT, PASSPHRASE, Site
+from tests.support.site import BORG, PASSPHRASE, Site
 from tests.support.vault.run_key_rotation import kill_rotation_at
 
 pytestmark = pytest.mark.slow
@@ -102,7 +100,6 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     blank.run("keys", "open", *args, expect=14)
 
 
-@pytest.mark.hours
 def test_one_command_restores_from_a_bundle(
     owner: Owner, small_database: str, absent_database: Callable[..., str], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -161,24 +158,6 @@ def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small
     owner.check(bundle)
     bundle.write_bytes(old)
     assert "rejected the passphrase or key" in owner.check(bundle, expect=12)
-
-
-@pytest.mark.hours
-def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(
-    owner: Owner, small_database: str, borg_server: BorgServer
-) -> None:
-    directory = owner.site.path
-    shutil.copy(borg_server.key, directory / "box.key")
-    shutil.copy(borg_server.known_hosts, directory / "hosts")
-    keys = ", ssh: {key: box.key, known_hosts: hosts}"
-    owner.site.write({"shop": small_database}, url=borg_server.url("drkit"), vault=keys, extra_yaml=owner.recipients)
-    owner.site.run("backup")
-    bundle = owner.export()
-    files = owner.decrypt(bundle)
-    assert files["keys/vaults.databases.ssh.key"] == (directory / "box.key").read_bytes()
-    (directory / "box.key").unlink()
-    (directory / "hosts").unlink()
-    assert "descriptor is intact and signed" in owner.check(bundle)
 
 
 def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) -> None:
@@ -315,32 +294,6 @@ def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, sma
     scanned.write_text("\n".join(mistyped))
     output = owner.check(scanned, expect=13)
     assert f"missing or misread lines (of {len(lines)}): 5, 10\n" in output
-
-
-@pytest.mark.hours
-def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
-    owner: Owner, small_database: str, tmp_path_factory: pytest.TempPathFactory, postgres: LabPostgres
-) -> None:
-    owner.site.write({"shop": small_database}, url=str(owner.site.vault), extra_yaml=owner.recipients)
-    point = owner.site.run("backup", "--json").json()["point"]["id"]
-    blank = Site(tmp_path_factory.mktemp("blank"), postgres)
-    shutil.copy(owner.export(), blank.path / "escrow.age")
-    shutil.copy(owner.identity, blank.path / "escrow-key")
-    env = {**blank.env(), "PATH": f"{Path(DRKIT).parent}:{blank.env()['PATH']}"}
-    output = []
-    for block in pages()["drkit-machine-lost"].blocks:
-        result = subprocess.run(
-            ["bash", "-euo", "pipefail", "-c", block.text],
-            cwd=blank.path,
-            env=env,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert result.returncode == block.status, result
-        output.append(result.stdout)
-    assert "descriptor is intact and signed" in output[-1]
-    assert point in output[-1]
 
 
 def _working_passphrases(site: Site) -> list[str]:

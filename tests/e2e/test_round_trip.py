@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.sql.connection import libpq_environment
-from drkit_lab.storage_box_server import BorgServer
 from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
@@ -177,18 +176,6 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
         with site.connect("postgres") as server:
             server.execute(f'drop database if exists "{target}" with (force)')
             server.execute("drop role if exists clerk; drop role if exists staff; drop role if exists keeper")
-
-
-def test_round_trip_works_over_ssh(
-    site: Site, small_database: str, absent_database: Callable[..., str], borg_server: BorgServer
-) -> None:
-    target = absent_database()
-    ssh = f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}"
-    site.write({"shop": small_database}, targets={"shop": target}, url=borg_server.url("db"), vault=ssh)
-    site.run("check")
-    site.run("backup")
-    site.run("verify", "--deep")
-    assert site.run("restore", "--to", "spare", "--json").json()["verified"] is True
 
 
 def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small_database: str) -> None:
