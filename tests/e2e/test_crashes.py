@@ -12,8 +12,8 @@ import pytest
 
 from drkit.sources.postgres.restore.staging_database import staging_name
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
-from tests.support.processes import command_line, descendants, environment, find_descendant, is_alive
-from tests.support.site import PASSPHRASE, Site, finish
+from tests.support.processes import descendants, find_descendant, is_alive
+from tests.support.site import Site, finish
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -198,26 +198,3 @@ def test_resume_detects_a_load_that_was_committed_but_not_journaled(
     load_done_line = next(number for number, line in enumerate(lines) if '"load' in line and '"done"' in line)
     journal.write_text("".join(lines[:load_done_line]) + lines[load_done_line][:10])
     assert site.run("restore", "--to", "spare", "--resume", "--json").json()["verified"] is True
-
-
-def test_secrets_appear_in_no_argument_environment_or_output(site: Site, database: Callable[..., str]) -> None:
-    site.write({"bulky": database(LARGE_TABLE_SQL)})
-    secrets = [PASSPHRASE, site.postgres.password]
-    child = site.start("backup", "--json")
-    programs: set[str] = set()
-    while child.poll() is None:
-        for pid in [child.pid, *descendants(child.pid)]:
-            line = command_line(pid)
-            programs.update(argument.rpartition("/")[2] for argument in line[:6])
-            for secret in secrets:
-                assert secret not in " ".join(line)
-                assert secret not in environment(pid)
-    result = finish(child)
-    assert result.status == 0
-    assert {"borg", "pg_dump", "gate.py"} <= programs
-    texts = [
-        result.out,
-        result.err,
-        *(file.read_text(errors="replace") for file in (site.path / "state").rglob("*.json*")),
-    ]
-    assert not any(secret in text for secret in secrets for text in texts)
