@@ -31,6 +31,8 @@ _SOURCES = {"shop": "shop", "blog": "blog", "store": "shop"}
 _NAMES = ("shop", "blog", "other")
 _FEW = 6
 """CI runs the same histories each time."""
+_MANY = int(os.environ.get("DRKIT_HISTORIES", "50"))
+_SECONDS_PER_HISTORY = 60
 _PICK = st.integers(0, 5)
 
 
@@ -274,7 +276,7 @@ class RecoveryModel(RuleBasedStateMachine):
     "histories",
     [
         pytest.param(_FEW, marks=pytest.mark.slow, id="few"),
-        pytest.param(int(os.environ.get("DRKIT_HISTORIES", "50")), marks=pytest.mark.hours, id="many"),
+        pytest.param(_MANY, marks=[pytest.mark.hours, pytest.mark.timeout(_MANY * _SECONDS_PER_HISTORY)], id="many"),
     ],
 )
 def test_a_restore_has_the_rows_of_its_time_or_refuses(
