@@ -210,7 +210,9 @@ def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseS
 
 def test_copy_is_checked_against_the_settings_that_it_keeps(target: CaseServer, tmp_path: Path) -> None:
     target.create(f"alter role shop createdb; alter database {NAME} set app.original = 1", "owner shop")
-    undo = replace(back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True, is_copy=True)
+    undo = replace(
+        back_up(target.access(), tmp_path).target(target.access(user="shop")), swaps=True, keeps_properties=True
+    )
     target.sql(f"alter database {NAME} reset all; alter database {NAME} set app.live = 1")
 
     with pytest.raises(PreflightFailed, match=r"may not restore the settings app\.live$"):

@@ -141,7 +141,7 @@ class DatabaseStep(_ServerStep):
         swaps = request.is_undo and self.cluster not in recreated_clusters(call.context)
         destination = self.destination(call, self.database)
 
-        return TargetDatabase(destination, call.source, swaps=swaps, is_copy=bool(request.new_name))
+        return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
 
 
 class CreateDatabase(DatabaseStep):
@@ -216,7 +216,7 @@ class LoadDatabase(DatabaseStep):
 
         request = context.request
         source = context.sources[self.source]
-        return TargetDatabase(destination, source, swaps=request.is_undo, is_copy=bool(request.new_name))
+        return TargetDatabase(destination, source, swaps=request.is_undo, keeps_properties=bool(request.new_name))
 
     def _find_live_destination(self, context: RestoreContext) -> RestoreDestination | None:
         if self.cluster is None:
@@ -355,7 +355,7 @@ class RenameDatabase(DatabaseStep):
                 call.warn(warning)
 
         load_and_verify.rename_database(database)
-        return RenamedDatabase(has_own_properties=replaced and database.is_copy)
+        return RenamedDatabase(has_own_properties=replaced and database.keeps_properties)
 
 
 class RestoreProperties(DatabaseStep):

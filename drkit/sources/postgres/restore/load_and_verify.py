@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -124,7 +124,7 @@ def _recreate_if_unfit(server: DatabaseServer, database: TargetDatabase) -> list
         mark_verified(session, server)
 
     kept = kept_name(server.database, str(oid))
-    swap_database(database, kept, is_copy=True)
+    swap_database(replace(database, keeps_properties=True), kept)
 
     recreated = f"the empty database {server.database} was recreated, because it had {', '.join(reasons)}"
     return [*warnings, f"{recreated}; the previous one is kept as {kept}, and can be dropped"]

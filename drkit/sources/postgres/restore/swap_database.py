@@ -86,7 +86,7 @@ def swap_database(database: TargetDatabase, kept: str) -> bool:
             if has_own_staging(session, server):
                 require_verified(session, server, staging_name(server.database))
                 properties: Mapping[str, Any] = {**database.details.properties, "comment": None}
-                if database.is_copy and database_exists(session, server.database):
+                if database.keeps_properties and database_exists(session, server.database):
                     properties = _hand_over(server, properties["owner"])
                 terminate_stale_sessions(session, staging_server(server))
                 session.execute("begin")  # after an error, the end of the session rolls it back

@@ -67,8 +67,8 @@ class TargetDatabase:
     _: KW_ONLY
     swaps: bool = False
     """The dump goes into a staging database even if the database exists, if ``loads_in_place`` permits."""
-    is_copy: bool = False
-    """The backup is of another database, so a live one keeps its owner, privileges and settings."""
+    keeps_properties: bool = False
+    """A swap keeps the owner, privileges and settings of the live database, instead of those in the backup."""
 
     @cached_property
     def details(self) -> DumpDetails:
@@ -168,7 +168,7 @@ def _check_new_database(session: SqlSession, server: DatabaseServer, database: T
 def _require_settings(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
     """Refuse to replace a live database with one that is missing settings which an administrator has made."""
     properties: Mapping[str, Any] = database.details.properties
-    if database.is_copy:
+    if database.keeps_properties:
         properties = read_live_properties(server)
 
     if denied := target_fit.list_denied_settings(session, server.database, properties):
