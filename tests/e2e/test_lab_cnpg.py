@@ -262,6 +262,16 @@ def test_recreated_cluster_is_empty_and_keeps_the_app_password(cnpg_lab: Lab, im
     until(lambda: not list_objects(cnpg_lab, "pods", NAMESPACE, SELECTOR), 120, 0.5)
     until(lambda: not list_objects(cnpg_lab, "pvc", NAMESPACE, "cnpg.io/cluster=pair"), 60, 0.5)
     assert get_object(cnpg_lab, "secret", "pair-superuser", NAMESPACE) is None
+
+    # The stand-in's Patroni can write its state again while its pod is being deleted.
+    stale_state = {
+        "name": "pair-config",
+        "namespace": NAMESPACE,
+        "labels": {"cnpg.io/cluster": "pair", "cnpg.io/podRole": "instance"},
+        "annotations": {"initialize": "1"},
+    }
+    apply(cnpg_lab, {"apiVersion": "v1", "kind": "ConfigMap", "metadata": stale_state})
+
     apply(cnpg_lab, cluster(image))
     until(lambda: is_healthy(cnpg_lab, "pair", NAMESPACE), 180, 0.5)
     assert query_service(cnpg_lab, "pair-rw", "select count(*) from pg_tables where schemaname = 'public'") == "0"

@@ -35,6 +35,13 @@ _REFRESH_SECONDS = 30.0
 _POLL_SECONDS, _FAILOVER_POLL_SECONDS = 1.5, 0.25
 
 
+def _belongs_to_earlier_cluster(resource: Object, spec: ClusterSpec) -> bool:
+    owners = resource["metadata"].get("ownerReferences", [])
+    clusters = [reference["uid"] for reference in owners if reference["kind"] == "Cluster"]
+
+    return bool(clusters) and spec.uid not in clusters
+
+
 class Reconciler:
     """The controller for Clusters and Poolers. ``image`` is the operator's own image."""
 
@@ -137,18 +144,25 @@ class Reconciler:
         return self._kube.list(f"/api/v1/namespaces/{spec.namespace}/{kind}?labelSelector={selector}")
 
     def _check_leftovers(self, spec: ClusterSpec) -> bool:
-        """Return whether objects of an earlier cluster remain. Adopt Patroni's ownerless ConfigMaps."""
-        has_leftovers = False
-        for kind in ("persistentvolumeclaims", "configmaps", "secrets"):
-            for resource in self._list(spec, kind):
-                owners = resource["metadata"].get("ownerReferences", [])
-                clusters = [reference["uid"] for reference in owners if reference["kind"] == "Cluster"]
-                path = f"/api/v1/namespaces/{spec.namespace}/{kind}/{resource['metadata']['name']}"
-                if not owners and kind == "configmaps":
-                    self._kube.patch(path, {"metadata": {"ownerReferences": [owner_reference(spec)]}})
-                elif clusters and spec.uid not in clusters:
-                    has_leftovers = True
-        return has_leftovers
+        """Return whether objects of an earlier cluster remain. Adopt or delete Patroni's ownerless ConfigMaps."""
+        claims = self._list(spec, "persistentvolumeclaims")
+        config_maps = self._list(spec, "configmaps")
+        resources = [*claims, *config_maps, *self._list(spec, "secrets")]
+        if any(_belongs_to_earlier_cluster(resource, spec) for resource in resources):
+            return True
+
+        for config_map in config_maps:
+            if config_map["metadata"].get("ownerReferences"):
+                continue
+
+            path = f"/api/v1/namespaces/{spec.namespace}/configmaps/{config_map['metadata']['name']}"
+            if claims:
+                self._kube.patch(path, {"metadata": {"ownerReferences": [owner_reference(spec)]}})
+            else:
+                # No instance has run yet. An earlier cluster's Patroni wrote it while its pod was being deleted.
+                self._kube.delete(path)
+
+        return False
 
     def _create_missing_secrets(self, spec: ClusterSpec, existing: dict[str, Object], *, integrated: bool) -> None:
         logins = [(spec.app_secret, spec.bootstrap.owner, spec.bootstrap.database)]
