@@ -117,9 +117,12 @@ def test_only_the_full_access_key_frees_space(
     assert repository_size(docker_engine, lab, name) < before
 
 
-def test_exceeded_quota_exits_3_and_seals_nothing(lab: Lab, site: Site, database: Callable[..., str]) -> None:
+def test_exceeded_quota_exits_3_and_fails_the_source(lab: Lab, site: Site, database: Callable[..., str]) -> None:
     over_quota = LARGE_TABLE_SQL.replace("1, 3000", "1, 6000")
     site.write({"bulky": database(over_quota)}, url=f"{small_quota_url(lab)}full", vault=vault_options(lab))
     result = site.run("backup", "--json", expect=3)
     assert "quota" in json.dumps(result.json()).lower() or "free space" in json.dumps(result.json()).lower()
-    assert site.points() == []
+
+    (point,) = site.points()
+    assert not point["complete"]
+    assert [source["name"] for source in point["sources"] if source["status"] != "ok"] == ["database/bulky"]
