@@ -15,7 +15,7 @@ import pytest
 
 from bench.failover import shorten_scenario
 from tests.support.lab.cluster_queries import cluster_status, list_objects
-from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
+from tests.support.lab.drill_runner import EXCEEDED, INVALID, MAX_ATTEMPTS, PASSED, WRITES_LOST, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 from tests.support.site import CommandResult, finish
 from tests.support.waiting import until
@@ -77,10 +77,14 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
 @pytest.mark.slow
 @pytest.mark.real
 def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
-    before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
     shorten_scenario(Path(runner.lab["config"]), "worker-with-primary-down", 90)
 
-    status, verdict = runner.run("worker-with-primary-down")
+    for _ in range(MAX_ATTEMPTS):
+        before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+        status, verdict = runner.run("worker-with-primary-down")
+        if status != INVALID:
+            break
+        runner.wait_until_healthy()
 
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}

@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from drkit.drill.scenario_files import bundled_dir
-from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner, Lab
+from tests.support.lab.drill_runner import EXCEEDED, INVALID, MAX_ATTEMPTS, PASSED, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.site import CommandResult
 
@@ -19,8 +19,6 @@ REFERENCE = ("--disk", "6")
 """The reference topology, with a disk limit that a fault can exhaust."""
 THREE_SERVERS = ("--servers", "3", "--agents", "1")
 THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}
-MAX_ATTEMPTS = 3
-"""A drill is invalid if the probes are starved of CPU."""
 
 RUN_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down", "node-stalls"}
 """By ``test_drills.py``, ``test_guides.py`` and ``test_nightly_drills.py``."""

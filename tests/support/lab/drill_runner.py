@@ -17,6 +17,8 @@ from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until
 
 PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
+MAX_ATTEMPTS = 3
+"""A drill is invalid if the probes are starved of CPU."""
 _SETTLED_SECONDS = 300.0
 
 Lab = dict[str, Any]
