@@ -85,6 +85,8 @@ def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
         if status != INVALID:
             break
         runner.wait_until_healthy()
+    else:
+        pytest.fail(f"the drill was invalid {MAX_ATTEMPTS} times")
 
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
