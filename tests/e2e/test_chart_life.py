@@ -56,6 +56,7 @@ _PATCH = {
 }
 _SLOTS = "select count(*) from pg_replication_slots where slot_name like 'drkit%'"
 _JOB_SECONDS = 900
+_RECOVERY_SECONDS = 300
 _DATABASES_JOB = "backup-databases"
 _PRIMARY = ("-n", "postgres", "exec", "service/main-db-rw", "-c", "postgres", "--")
 _FILL = """
@@ -155,8 +156,8 @@ def recover_from_a_kill_and_an_eviction(world: World, machine: AdminMachine) -> 
         with box.paused_mid_write():
             (pod,) = running_backups(world)
             fail(world, pod)
-            until(lambda: pod["metadata"]["uid"] not in str(running_backups(world)), _JOB_SECONDS, 1)  # noqa: B023 - called at once
-        until(lambda: job_outcome(world, _DATABASES_JOB), _JOB_SECONDS, 1)
+            until(lambda: pod["metadata"]["uid"] not in str(running_backups(world)), _RECOVERY_SECONDS, 1)  # noqa: B023 - called at once
+        until(lambda: job_outcome(world, _DATABASES_JOB), _RECOVERY_SECONDS, 1)
         assert job_outcome(world, _DATABASES_JOB) == "Complete", logs(world, _DATABASES_JOB)
 
         after = list_points()
@@ -180,7 +181,9 @@ def kill(world: World, pod: Any) -> None:
     """Send SIGKILL to all processes in the pod's container."""
     container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
     ctr = ["docker", "exec", docker_name(world.lab["name"], pod["spec"]["nodeName"]), "k3s", "ctr"]
-    subprocess.run([*ctr, "tasks", "kill", "--all", "--signal", "SIGKILL", container], check=True, timeout=_JOB_SECONDS)
+    subprocess.run(
+        [*ctr, "tasks", "kill", "--all", "--signal", "SIGKILL", container], check=True, timeout=_RECOVERY_SECONDS
+    )
 
 
 def evict(world: World, pod: Any) -> None:

@@ -132,7 +132,7 @@ faults:
   - fault: delete-pod
     on: {{pod: any, namespace: docfast-staging, labels: {{app: docfast-staging}}}}
     options: {{grace: 0}}
-    duration: 10s
+    duration: 20s
 """,
     )
     for name, nodes in {"harmless": 1, "for-a-large-cluster": 9}.items():
