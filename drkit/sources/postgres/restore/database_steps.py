@@ -221,9 +221,12 @@ class LoadDatabase(DatabaseStep):
     def _find_live_destination(self, context: RestoreContext) -> RestoreDestination | None:
         if self.cluster is None:
             return context.shared(_external_databases)[self.database]
-        live, namespace = context.shared(LiveObjects), self.cluster.namespace
+
+        live = context.shared(LiveObjects)
+        namespace = self.cluster.namespace
         if live.get(namespace, PostgresView.resource.object_path(*self.cluster)):
             return PrimaryDestination(live.api, self.cluster, self.database, application_name(context.restore_id))
+
         if namespace not in context.plan.namespaces:
             raise PreflightFailed(f"Cluster {self.cluster} not found", f"drkit undo namespace/{namespace}")
         return None
