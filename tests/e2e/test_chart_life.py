@@ -141,16 +141,17 @@ def install_from_the_readme(world: World) -> AdminMachine:
     return machine
 
 
+def list_points(machine: AdminMachine) -> dict[str, Any]:
+    return {point["id"]: point for point in json.loads(machine.type("drkit points list --json"))["points"]}
+
+
 def recover_from_a_kill_and_an_eviction(world: World, machine: AdminMachine) -> None:
     """Fail a backup's pod in the middle of a write. The next pod cleans up and completes the backup."""
     box = PausableRepository(world.topology.first(ContainerRole.BOX).name, f"{BACKUP_ACCOUNT.home}/k3s/databases")
     psql(world, "create database bulky")
 
-    def list_points() -> dict[str, Any]:
-        return {point["id"]: point for point in json.loads(machine.type("drkit points list --json"))["points"]}
-
     for fail in (kill, evict):
-        before = list_points()
+        before = list_points(machine)
         world.kubectl(*_PRIMARY, "psql", "--dbname=bulky", "--command", _FILL)
         world.kubectl("-n", "drkit", "create", "job", "manual", f"--from=cronjob/drkit-{_DATABASES_JOB}")
         with box.paused_mid_write():
@@ -160,7 +161,7 @@ def recover_from_a_kill_and_an_eviction(world: World, machine: AdminMachine) -> 
         until(lambda: job_outcome(world, _DATABASES_JOB), _RECOVERY_SECONDS, 1)
         assert job_outcome(world, _DATABASES_JOB) == "Complete", logs(world, _DATABASES_JOB)
 
-        after = list_points()
+        after = list_points(machine)
         (point,) = (after[name] for name in after.keys() - before.keys())
         assert point["complete"]
         assert "database/postgres/main-db/bulky" in {source["name"] for source in point["sources"]}
@@ -362,13 +363,13 @@ def continue_after_the_restore(world: World, machine: AdminMachine) -> None:
 
 
 def uninstall(world: World, machine: AdminMachine) -> None:
-    points = {point["id"] for point in json.loads(machine.type("drkit points list --json"))["points"]}
+    points = set(list_points(machine))
 
     machine.type(documented("cronjobs/README.md", "helm uninstall"))
     assert psql(world, _SLOTS) == "0"
     until(lambda: not pods(world), 60, 2)
     assert "nothing to revert" in machine.type("drkit drill undo")
-    assert points <= {point["id"] for point in json.loads(machine.type("drkit points list --json"))["points"]}
+    assert points <= set(list_points(machine))
 
 
 def install_helm(machine: AdminMachine) -> None:

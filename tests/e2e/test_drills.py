@@ -15,7 +15,7 @@ import pytest
 
 from bench.failover import shorten_scenario
 from tests.support.lab.cluster_queries import cluster_status, list_objects
-from tests.support.lab.drill_runner import EXCEEDED, INVALID, MAX_ATTEMPTS, PASSED, WRITES_LOST, DrillRunner, Lab
+from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 from tests.support.site import CommandResult, finish
 from tests.support.waiting import until
@@ -39,13 +39,17 @@ def runner(workload: Lab, lab_user: LabUser) -> Iterator[DrillRunner]:
     runner.wait_until_healthy()
 
 
+def find_primary(runner: DrillRunner) -> str:
+    return str(cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"])
+
+
 def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) -> dict[str, Any]:
     return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
 
 
 @pytest.mark.usefixtures("operator_stand_in")
 def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -> None:
-    before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    before = find_primary(runner)
     shorten_scenario(Path(runner.lab["config"]), "primary-pod-killed", 35)
 
     status, verdict = runner.run("primary-pod-killed")
@@ -78,19 +82,14 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
 @pytest.mark.real
 def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
     shorten_scenario(Path(runner.lab["config"]), "worker-with-primary-down", 90)
+    primaries: list[str] = []
 
-    for _ in range(MAX_ATTEMPTS):
-        before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
-        status, verdict = runner.run("worker-with-primary-down")
-        if status != INVALID:
-            break
-        runner.wait_until_healthy()
-    else:
-        pytest.fail(f"the drill was invalid {MAX_ATTEMPTS} times")
+    verdict = runner.run_until_valid(
+        "worker-with-primary-down", before_each=lambda: primaries.append(find_primary(runner))
+    )
 
-    assert status in {PASSED, EXCEEDED}, verdict["reasons"]
     assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
-    assert cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"] != before
+    assert find_primary(runner) != primaries[-1]
     assert any(entry["longest"] > 1 for entry in verdict["series"]), "a power cut is an outage"
     assert not verdict["harmed"], verdict["reasons"]
     assert len({pod["spec"]["nodeName"] for pod in list_objects(runner.lab, "pods", "docfast", "app=docfast")}) == 2
@@ -170,7 +169,7 @@ def asynchronous(operator_stand_in: None, runner: DrillRunner) -> Iterator[None]
 
 
 def set_synchronous_mode(runner: DrillRunner, synchronously: str) -> CommandResult:
-    primary = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    primary = find_primary(runner)
     arguments = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
     patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *arguments]
     return kubectl(runner.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)

@@ -9,9 +9,8 @@ import pytest
 from ruamel.yaml import YAML
 
 from drkit.drill.scenario_files import bundled_dir
-from tests.support.lab.drill_runner import EXCEEDED, INVALID, MAX_ATTEMPTS, PASSED, DrillRunner, Lab
+from tests.support.lab.drill_runner import DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
-from tests.support.site import CommandResult
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
@@ -73,14 +72,9 @@ def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
     lab = make_lab(THREE_SERVERS if scenario in THREE_SERVER_SCENARIOS else REFERENCE)
     driller = DrillRunner(lab, lab_user)
     driller.write_scenario(scenario, shortened(scenario))
+    driller.wait_until_healthy()
 
-    def run_until_valid(retries: int) -> CommandResult:
-        driller.wait_until_healthy()
-        result = driller.run_command("run", scenario)
-        return run_until_valid(retries - 1) if result.status == INVALID and retries else result
+    verdict = driller.run_until_valid(scenario)
 
-    result = run_until_valid(MAX_ATTEMPTS - 1)
-    assert result.status in {PASSED, EXCEEDED}, f"{result.out}\n{result.err}"
-    (verdict,) = result.json()["verdicts"]
     assert not verdict["harmed"], verdict["reasons"]
     driller.wait_until_healthy()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,7 @@ from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until
 
 PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
-MAX_ATTEMPTS = 3
-"""A drill is invalid if the probes are starved of CPU."""
+_MAX_ATTEMPTS = 3
 _SETTLED_SECONDS = 300.0
 
 Lab = dict[str, Any]
@@ -66,6 +66,24 @@ class DrillRunner:
         verdict: dict[str, Any] = result.json()["verdicts"][0]
         assert verdict["exit_code"] == result.status
         return result.status, verdict
+
+    def run_until_valid(self, name: str, *, before_each: Callable[[], object] = lambda: None) -> dict[str, Any]:
+        """Run a scenario that must lose no writes, and return its verdict.
+
+        A drill is invalid if the probes are starved of CPU. It is then repeated.
+        """
+        reasons = []
+        for _ in range(_MAX_ATTEMPTS):
+            before_each()
+            status, verdict = self.run(name)
+            if status != INVALID:
+                assert status in {PASSED, EXCEEDED}, verdict["reasons"]
+                return verdict
+
+            reasons += verdict["reasons"]
+            self.wait_until_healthy()
+
+        raise AssertionError(f"the drill was invalid {_MAX_ATTEMPTS} times: {reasons}")
 
     def record_files(self) -> set[Path]:
         return set((Path(self._user.env()["XDG_STATE_HOME"]) / "drkit" / "drills").glob("*.jsonl"))
