@@ -121,7 +121,7 @@ def test_staged_and_in_place_restores_reproduce_the_database(
         restore = prepare_restore(local_pod, complex_database, target_name)
         target_database.check_database(restore.target_database, must_be_empty=True)
         assert restore_roles.missing_roles(restore.target_database.destination, restore.entry.details["roles"]) == set()
-        assert load_and_verify.create_database(restore.target_database) == []
+        assert load_and_verify.create_database(restore.target_database).warnings == []
         restore.load()
         load_and_verify.analyze_database(restore.target_database)
         load_and_verify.verify_database(restore.target_database)

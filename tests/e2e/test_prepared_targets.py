@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed
@@ -197,6 +198,37 @@ def test_default_privileges_of_the_target_do_not_change_restored_objects(
     assert target.sql(defaults) == prepared_defaults
 
 
+def test_default_privileges_of_the_target_survive_a_kill(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    # An owner's code makes drkit load in sections.
+    source.create(
+        """set role shop; create function is_valid() returns bool return true;
+        create table item (id int check (is_valid()))""",
+        "owner shop",
+    )
+    site = Site(tmp_path, source.postgres, forked=True)
+    site.write({"shop": NAME}, targets={"shop": NAME})
+    site.run("backup")
+
+    (site.path / "to-0.dsn").write_text(target.postgres.address(NAME))
+    target.create("alter default privileges revoke execute on functions from public")
+    defaults = "select defaclacl::text from pg_default_acl"
+    prepared_defaults = target.sql(defaults)
+
+    with psycopg.connect(target.postgres.address(NAME)) as admin, admin.transaction(force_rollback=True):
+        admin.execute("create table item ()")  # the load of this table waits for the transaction
+        restore = site.start("restore", "--to", "spare")
+        until(lambda: restore.poll() is not None or not target.sql(defaults), 300, 0.2)
+        restore.kill()
+        finish(restore)
+
+    assert target.sql(defaults) == []
+
+    site.run("restore", "--to", "spare", "--resume")
+    assert target.sql(defaults) == prepared_defaults
+
+
 def test_owner_does_not_swap_away_the_settings_of_an_administrator(target: CaseServer, tmp_path: Path) -> None:
     settings = f"alter database {NAME} set app.key = 'secret'; alter database {NAME} set work_mem = '9MB'"
     target.create(f"alter role shop createdb; {settings}", "owner shop")
@@ -238,6 +270,18 @@ def test_undo_names_the_replication_that_follows_the_previous_database(lab_direc
 
         assert server.sql("select subname from pg_subscription where subenabled") == []
         assert server.sql("select slot_name from pg_replication_slots") == []
+
+
+def test_slot_of_a_recreated_database_is_named(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+    source.create(_WORDS)
+
+    with start_server(lab_directory, wal_level="logical") as target:
+        target.create(options="template template0 locale 'C'")
+        target.sql("select pg_create_logical_replication_slot('search', 'pgoutput')")
+
+        created = load_and_verify.create_database(back_up(source.access(), tmp_path).target(target.access()))
+
+    assert "replication slot search belongs to drkit_before_" in str(created.warnings)
 
 
 def test_foreign_server_that_is_down_costs_only_statistics(

@@ -32,7 +32,7 @@ from drkit.vault.site import open_site
 from drkit.vault.vault import Vault
 
 DATABASE_STEPS: dict[str, Callable[[TargetDatabase], Any]] = {
-    "create": load_and_verify.create_database,
+    "create": lambda target: load_and_verify.create_database(target).warnings,
     "analyze": load_and_verify.analyze_database,
     "verify": load_and_verify.verify_database,
     "rename-database": load_and_verify.rename_database,
@@ -89,7 +89,7 @@ class RestoreSteps:
         """Run every step for one database and return the warnings."""
         target = self.target_database(database)
         target_database.check_database(target, must_be_empty=True)
-        warnings = load_and_verify.create_database(target)
+        warnings = load_and_verify.create_database(target).warnings
         self.load(database, resumed=False)
         for step in (
             load_and_verify.analyze_database,

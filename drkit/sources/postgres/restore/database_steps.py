@@ -144,20 +144,34 @@ class DatabaseStep(_ServerStep):
         return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
 
 
+class CreatedDatabase(StepResult):
+    """Keeps ``EmptyDatabase.default_privileges`` in the journal, where the database's owner cannot change them."""
+
+    unmasked = ("default_privileges",)
+
+    default_privileges: tuple[str, ...]
+
+
 class CreateDatabase(DatabaseStep):
     """Also makes the checks that the preflight cannot make for a server inside the cluster."""
 
     action = "create"
     title = "create a staging database, unless the database exists"
 
-    def run(self, call: StepCall) -> None:
-        database, plan = self.target(call), call.context.plan
+    def run(self, call: StepCall) -> CreatedDatabase:
+        database = self.target(call)
+        plan = call.context.plan
+
         # If the option was given for the plan's losses, a missing extension stops here, where --resume can accept it.
         if self.cluster or (plan.request.accept_data_loss and not plan.accepts_further_loss):
             # Empty on a retry too: the restore puts nothing under the final name before the load step.
             check_database(database, must_be_empty=True, accept_data_loss=plan.accepts_further_loss)
-        for difference in load_and_verify.create_database(database):
+
+        created = load_and_verify.create_database(database)
+        for difference in created.warnings:
             call.warn(difference)
+
+        return CreatedDatabase(default_privileges=created.default_privileges)
 
 
 class LoadedDatabase(StepResult):
@@ -288,7 +302,17 @@ class LoadDatabase(DatabaseStep):
         replaces = database.swaps and find_owner(current_server(database.destination)) is not None
         replaces = replaces and not _fills_empty_database(database)
         strict = context.request.strict or (replaces and not context.plan.accepts_further_loss)
-        result = load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry, strict=strict)
+        created = next((result for result in call.inputs if isinstance(result, CreatedDatabase)), None)
+
+        result = load_and_verify.load_dump(
+            database,
+            origin,
+            sessions=sessions,
+            resumed=call.is_retry,
+            strict=strict,
+            default_privileges=created.default_privileges if created else (),
+        )
+
         _warn(call, database, result.warnings)
         for item in result.refused:
             call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.retry)

@@ -32,6 +32,7 @@ from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
+from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
 from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.restore import target_fit
 from drkit.sources.postgres.restore.staging_database import (
@@ -50,7 +51,7 @@ from drkit.sources.postgres.restore.staging_database import (
     staging_server,
     terminate_stale_sessions,
 )
-from drkit.sources.postgres.restore.swap_database import kept_name, swap_database
+from drkit.sources.postgres.restore.swap_database import describe_replication_left_behind, kept_name, swap_database
 from drkit.sources.postgres.restore.target_database import (
     MAX_LISTED_OBJECTS,
     TargetDatabase,
@@ -91,33 +92,42 @@ def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *
     raise RestoreFailed(f"{server.display_name}: PostgreSQL refused {reasons}", hint)
 
 
-def create_database(database: TargetDatabase) -> list[str]:
+@dataclass(frozen=True, kw_only=True)
+class EmptyDatabase:
+    """A database that is ready for the load."""
+
+    warnings: list[str]
+    """How it differs from the original."""
+    default_privileges: tuple[str, ...] = ()
+    """The statements that set the default privileges which an existing database has. Pass them to ``load_dump``."""
+
+
+def create_database(database: TargetDatabase) -> EmptyDatabase:
     """Create a staging database with the original's encoding and locale, unless the target database exists.
 
     An existing database that does not fit the dump is replaced with an empty one that does.
-
-    Returns:
-        Warnings about differences from the original.
     """
 
-    def step(server: DatabaseServer, _: int) -> list[str]:
+    def step(server: DatabaseServer, _: int) -> EmptyDatabase:
         with maintenance_session(server) as session:
             drop_staging(session, server)
             if not loads_in_place(session, server, database):
-                return _create_staging(session, server, database)
+                return EmptyDatabase(warnings=_create_staging(session, server, database))
 
-        return _recreate_if_unfit(server, database)
+        with database_session(server) as session:
+            reasons = list_reasons_to_recreate(session, server, database)
+            if not reasons:
+                defaults = DefaultPrivileges(session)
+                return EmptyDatabase(warnings=[], default_privileges=tuple(defaults.resume_statements))
+
+        return EmptyDatabase(warnings=_recreate(server, database, reasons))
 
     return retry_on_failover(database.destination, step)
 
 
-def _recreate_if_unfit(server: DatabaseServer, database: TargetDatabase) -> list[str]:
+def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequence[str]) -> list[str]:
     """Swap in a database with the same owner, privileges and settings. The old one may have rows in its extensions."""
     with database_session(server) as session:
-        reasons = list_reasons_to_recreate(session, server, database)
-        if not reasons:
-            return []
-
         require_empty(session, server)
         (oid,) = fetch_one(session, "select oid from pg_database where datname = current_database()")
         warnings = _create_staging(session, server, database)
@@ -127,7 +137,11 @@ def _recreate_if_unfit(server: DatabaseServer, database: TargetDatabase) -> list
     swap_database(replace(database, keeps_properties=True), kept)
 
     recreated = f"the empty database {server.database} was recreated, because it had {', '.join(reasons)}"
-    return [*warnings, f"{recreated}; the previous one is kept as {kept}, and can be dropped"]
+    return [
+        *warnings,
+        f"{recreated}; the previous one is kept as {kept}, and can be dropped",
+        *describe_replication_left_behind(database, kept),
+    ]
 
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
@@ -256,7 +270,13 @@ class _NeedsFinalName(Exception):
 
 
 def load_dump(
-    database: TargetDatabase, origin: DumpOrigin, *, sessions: int, resumed: bool, strict: bool = False
+    database: TargetDatabase,
+    origin: DumpOrigin,
+    *,
+    sessions: int,
+    resumed: bool,
+    strict: bool = False,
+    default_privileges: Sequence[str] = (),
 ) -> LoadResult:
     """Load the dump into the staging database or, if the target database exists, into that.
 
@@ -264,6 +284,7 @@ def load_dump(
         sessions: the number of parallel jobs.
         resumed: an earlier attempt started this step, and may have finished it without recording that.
         strict: fail, and leave nothing behind, if PostgreSQL refuses an object.
+        default_privileges: from ``create_database``. A load suspends them, and may have been interrupted meanwhile.
     """
 
     def step(server: DatabaseServer, attempt: int) -> LoadResult:
@@ -274,6 +295,7 @@ def load_dump(
             jobs=sessions,
             resumed=resumed or attempt > 1,
             strict=strict,
+            default_privileges=default_privileges,
         )
         result = load.into_staging() or load.in_place()
         with maintenance_session(server) as session:
@@ -291,6 +313,7 @@ class _DatabaseLoad:
     jobs: int
     resumed: bool
     strict: bool
+    default_privileges: Sequence[str]
 
     def into_staging(self) -> LoadResult | None:
         """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
@@ -341,7 +364,7 @@ class _DatabaseLoad:
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
                 if is_partial:
-                    load.drop_objects(since=find_marker(session))
+                    self._revert_partial_load(session, load)
                 if is_partial or not load.try_in_transaction():
                     self._load_marked(session, load)
                 return load.result
@@ -353,10 +376,16 @@ class _DatabaseLoad:
         except BaseException:
             with suppress(Exception):  # otherwise the marker stays, for --resume
                 terminate_stale_sessions(session, self.server)
-                load.drop_objects(since=find_marker(session))
+                self._revert_partial_load(session, load)
                 if len(system_catalog.list_user_objects(session)) == 1:
                     remove_marker(session)
             raise
+
+    def _revert_partial_load(self, session: SqlSession, load: DumpLoad) -> None:
+        load.drop_objects(since=find_marker(session))
+
+        for statement in self.default_privileges:
+            try_statement(session, statement)  # its role or schema may have been dropped since
 
     def _load_in_sections(
         self, load: DumpLoad, server: DatabaseServer, session: SqlSession, *, database_names: Sequence[str] = ()
