@@ -12,6 +12,7 @@ from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import Log, LogLevel, TextLog
+from drkit.common.retries import Backoff
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
@@ -31,8 +32,8 @@ from drkit.vault.points import archive_names
 
 TRANSIENT_EXIT_CODES = frozenset({10, 11})
 """An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""
-_FIRST_RETRY_DELAY = timedelta(minutes=10)
-_MAX_RETRY_DELAY = timedelta(hours=1)
+_JOB_BACKOFF = Backoff(first_pause=600.0, longest_pause=3600.0)
+_MAX_RETRY_DELAY = timedelta(seconds=_JOB_BACKOFF.longest_pause)
 _MAX_CRASHES = 2
 """After this many crashes, a job waits for its next due time, since it may be causing them."""
 MISSED_AFTER = timedelta(minutes=5)
@@ -151,7 +152,7 @@ def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> 
         return updated.replace(failures=failures, crashes=record.crashes + 1)
     retry = None
     if (result.transient or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
-        retry = result.ended + min(_FIRST_RETRY_DELAY * 2 ** min(failures - 1, 8), _MAX_RETRY_DELAY)
+        retry = result.ended + timedelta(seconds=_JOB_BACKOFF.pause_after(failures))
     return updated.replace(handled_until=handled_until, failures=failures, crashes=0, retry_at=retry)
 
 
