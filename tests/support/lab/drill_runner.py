@@ -63,7 +63,7 @@ class DrillRunner:
         """Run a scenario and return its exit code and verdict."""
         result = self.run_command("run", name)
         assert result.status in {PASSED, EXCEEDED, WRITES_LOST, INVALID}, f"{result.status}\n{result.out}\n{result.err}"
-        verdict: dict[str, Any] = result.json()["verdicts"][0]
+        (verdict,) = result.json()["verdicts"]
         assert verdict["exit_code"] == result.status
         return result.status, verdict
 
