@@ -223,7 +223,8 @@ def adoption_time(cluster: str) -> StateFile[datetime | None]:
 def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
     """Return the state of each job that a scheduler has recorded on this machine."""
     cluster = config.cluster.name
-    configured, full_backup = configured_jobs(config, file), find_job(config, file, BACKUP)
+    configured = configured_jobs(config, file)
+    full_backup = find_job(config, file, BACKUP)
     by_name = JobStore(cluster, TextLog()).all(
         job.name for job in (*configured, *((full_backup,) if full_backup else ()))
     )
@@ -231,7 +232,8 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
         # An external scheduler may run one backup job instead of one per vault.
         configured = (full_backup, *configured)
     scheduler_running = state.lock_holder(lock_name(cluster)) is not None
-    adopted, queue = adoption_time(cluster).read(), JobQueue(cluster)
+    adopted = adoption_time(cluster).read()
+    queue = JobQueue(cluster)
 
     def will_start(job: ScheduledJob) -> bool:
         return queue.has(job.name) or (scheduler_running and not (config.is_in_pod and job.is_cronjob))

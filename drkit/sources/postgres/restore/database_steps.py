@@ -96,7 +96,9 @@ class CreateRoles(_ServerStep):
         return str(self.cluster or self.source)
 
     def run(self, call: StepCall) -> StepResult:
-        context, servers, needed = call.context, self._servers(call), None
+        context = call.context
+        servers = self._servers(call)
+        needed = None
         is_new = self.cluster in recreated_clusters(context)
         if not (self.all_roles or is_new):
             sources = (context.sources[load.source] for load in planned_loads(context.plan, self.cluster))
@@ -107,7 +109,8 @@ class CreateRoles(_ServerStep):
         def report(item: RefusedObject) -> None:
             call.partial(item.what, reason=item.reason, retry=item.retry)
 
-        script, on_refusal = read_globals(call.vault, call.source), None if context.request.strict else report
+        script = read_globals(call.vault, call.source)
+        on_refusal = None if context.request.strict else report
         created = []
         for server in servers:
             created += create_roles(server, script, needed, on_refusal, call.warn, is_new=is_new)
@@ -195,7 +198,8 @@ class LoadDatabase(DatabaseStep):
         return DataLocation(hosts=_remote_hosts([external]), database=external.database) if external else DataLocation()
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        request, database = context.request, self.find_live(context)
+        request = context.request
+        database = self.find_live(context)
         if database:
             check_database(database, must_be_empty=False, accept_data_loss=request.accept_data_loss)
         owner = find_owner(current_server(database.destination)) if database else None
@@ -255,7 +259,9 @@ class LoadDatabase(DatabaseStep):
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check the external and the live databases, and raise one error. ``TargetNotEmpty`` takes precedence."""
-        loads, destinations = planned_loads(context.plan, None), context.shared(_external_databases)
+        loads = planned_loads(context.plan, None)
+        destinations = context.shared(_external_databases)
+
         # One server that stays down must not block the others: its steps fail again, and are given up.
         tried = {
             step.source for step in context.plan.steps if step.id in context.started and step.id not in context.results
@@ -267,11 +273,13 @@ class LoadDatabase(DatabaseStep):
                 f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
                 f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
             )
+
         for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
             if load.id not in context.results:
                 source = context.sources[load.source]
                 context.vaults[source.vault].prefetch(source.archive, source.path)
                 context.stack.callback(context.vaults[source.vault].drop_prepared)
+
         problems: list[DrkitError] = []
         if isinstance(context.target, LiveTarget) and not (context.started or context.plan.namespaces):
             loads += [load for load in context.plan.steps_of(cls) if load.cluster and load.source not in expendable]
@@ -289,15 +297,18 @@ class LoadDatabase(DatabaseStep):
                 if has_others and not context.request.is_undo:  # drkit undo has no such option
                     error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
                 problems.append(error)
+
         if problems:
             first = next((error for error in problems if isinstance(error, TargetNotEmpty)), problems[0])
             raise type(first)("\n".join(error.message for error in problems), first.hint)
 
     def run(self, call: StepCall) -> LoadedDatabase:
-        context, database = call.context, self.target(call)
+        context = call.context
+        database = self.target(call)
         origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(context.plan.steps_of(LoadDatabase)))
+
         # A partial result replaces a live database only if the user has accepted that.
         replaces = database.swaps and find_owner(current_server(database.destination)) is not None
         replaces = replaces and not _fills_empty_database(database)
@@ -342,13 +353,16 @@ class VerifyDatabase(DatabaseStep):
     runs_on_clone = True
 
     def run(self, call: StepCall) -> StepResult:
-        database, details = self.target(call), DumpDetails.of(call.source)
+        database = self.target(call)
+        details = DumpDetails.of(call.source)
         loads = [result for result in call.inputs if isinstance(result, LoadedDatabase)]
+
         # The journal masks secrets, even inside names.
         reported = {mask(name): rows for load in loads for name, rows in load.missing}
         names = (*details.tables, *details.sequence_values)
         missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
         _warn(call, database, load_and_verify.verify_database(database, missing))
+
         has_checksums = details.fingerprint.has_checksums
         by_content = has_checksums and not any(missing.values())
         compared = "row counts and checksums" if by_content else "row counts"
@@ -426,10 +440,8 @@ def _refuse_cron(database: TargetDatabase) -> None:
 
 
 def _require_time(context: RestoreContext, source: str) -> None:
-    request, archived = (
-        context.request,
-        (name for entry in context.config.wal_databases for name in source_names(entry)),
-    )
+    request = context.request
+    archived = (name for entry in context.config.wal_databases for name in source_names(entry))
     is_newest = not request.at and request.point == LATEST and source not in dict(request.take)
     if is_newest and any(source_matches(source, name) for name in archived):
         raise UsageError(
@@ -466,13 +478,16 @@ def _remote_hosts(databases: Iterable[NetworkDatabase]) -> tuple[str, ...]:
 
 
 def _external_databases(context: RestoreContext) -> dict[str, NetworkDatabase]:
-    section, session = f"targets.{context.plan.target}.databases", application_name(context.restore_id)
+    section = f"targets.{context.plan.target}.databases"
+    session = application_name(context.restore_id)
     bin_dirs = tuple(context.config.postgresql.bin_dirs)
-    plan, databases = context.plan, {}
+    plan = context.plan
+    databases = {}
     needed = {load.database for load in planned_loads(plan, None) if load.source not in plan.request.give_up}
     entries = context.target.databases
     if isinstance(context.target, LiveTarget):  # its other servers must not get this one's roles
-        section, entries = "databases", [entry for entry in entries if entry.name in needed]
+        section = "databases"
+        entries = [entry for entry in entries if entry.name in needed]
     for entry in entries:
         try:
             dsn = read_dsn(entry, section)

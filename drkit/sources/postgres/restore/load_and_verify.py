@@ -145,7 +145,8 @@ def _recreate(server: DatabaseServer, database: TargetDatabase, reasons: Sequenc
 
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
-    name, encoding = staging_name(server.database), database.details.encoding
+    name = staging_name(server.database)
+    encoding = database.details.encoding
     # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
     limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
     create = system_catalog.create_database_statement(session, name, encoding, database.details.properties)
@@ -206,7 +207,8 @@ def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> li
 
 
 def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resumed: bool) -> list[str]:
-    original, name = database.details.properties, server.database
+    original = database.details.properties
+    name = server.database
     with database_session(server) as session, maintenance_session(server) as maintenance:
         current = system_catalog.read_properties(session)
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
@@ -214,14 +216,17 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
             statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original['owner'])}")
             # The new owner has taken over the privileges that the restoring user had granted to itself.
             statements += [statement for statement in statements if statement.startswith("grant ")]
+
         refused = []
         for statement in statements:
             try:
                 _execute_in_encoding(statement, session, maintenance)
             except StatementFailed as error:
                 refused.append(error.reason)
+
         remaining = system_catalog.diff_properties(original, system_catalog.read_properties(session))
         wait_for_replicas(session)
+
     reasons = f" ({'; '.join(refused)})" if refused else ""
     return [f"properties of database {name}: {text}{reasons}" for text in remaining]
 
@@ -317,14 +322,17 @@ class _DatabaseLoad:
 
     def into_staging(self) -> LoadResult | None:
         """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
-        server, staging = self.server, staging_name(self.server.database)
+        server = self.server
+        staging = staging_name(self.server.database)
         with maintenance_session(server) as session:
             has_staging = has_own_staging(session, server)
             if not has_staging and loads_in_place(session, server, self.database):
                 return None
+
             if self.resumed or not has_staging:
                 drop_staging(session, server)
                 _create_staging(session, server, self.database)
+
             try:
                 return self._fill_staging()
             except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
@@ -403,7 +411,8 @@ class _DatabaseLoad:
 
     @contextmanager
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
-        source, origin = self.database.source, self.origin
+        source = self.database.source
+        origin = self.origin
         program = server.pg_restore(self._major(session))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             try:
