@@ -193,7 +193,9 @@ def main() -> int:
     """Run the benchmark."""
     signal.signal(signal.SIGTERM, _interrupt)
     arguments = _parse_arguments()
-    scale, started, results = _choose_scale(arguments), datetime.now(UTC), Results()
+    scale = _choose_scale(arguments)
+    started = datetime.now(UTC)
+    results = Results()
     install_borgmatic()
     skipped = LAB_PARTS if arguments.quick and not arguments.only else ()
     if skipped:

@@ -34,7 +34,8 @@ def main() -> None:
             raise DrkitError(f"{path.decode()}: {response.status} {response.data[:200]!r}")
 
     lines = Path(sys.argv[2]).read_bytes().splitlines()
-    paths, bodies = lines[::2], lines[1::2]
+    paths = lines[::2]
+    bodies = lines[1::2]
     # Namespaces first.
     namespace_count = sum(path.startswith(b"/api/v1/namespaces/") and path.count(b"/") == 4 for path in paths)
     for start, end in ((0, namespace_count), (namespace_count, len(paths))):

@@ -180,7 +180,8 @@ class Borgmatic:
         return self.program("restore", "--archive", "latest", "--database", database, "--original-port", port)
 
     def check(self, expected_sizes: dict[str, int]) -> None:
-        env, url = _borg_environment(self.testbed, self._directory), self.testbed.box.url(self._directory)
+        env = _borg_environment(self.testbed, self._directory)
+        url = self.testbed.box.url(self._directory)
         newest = run([borg(), "list", "--last", "1", "--format", "{archive}", url], env)
         lines = run([borg(), "list", "--format", "{size} {path}{NL}", f"{url}::{newest}"], env).splitlines()
         sizes = {path.rpartition("/")[2]: int(size) for size, _, path in (line.partition(" ") for line in lines)}

@@ -14,7 +14,8 @@ from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
 from drkit_lab.generated_files import write_separate_config
 
-FIRST, AGAIN = "first full backup", "repeat full backup"
+FIRST = "first full backup"
+AGAIN = "repeat full backup"
 _TARGET_SECONDS = 10.0
 _BASELINE = "baseline"
 

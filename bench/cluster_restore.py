@@ -22,7 +22,8 @@ _TARGET_SECONDS = 300.0
 
 def measure(testbed: Testbed, results: Results, rounds: int) -> None:
     """Rehearse a restore ``rounds`` times in both modes, each time in a new lab."""
-    name, env = f"bench-{os.getpid()}", lab_environment(testbed)
+    name = f"bench-{os.getpid()}"
+    env = lab_environment(testbed)
     for _ in range(rounds):
         for mode in MODES:
             rehearsal = Program([DRKIT, "lab", "rehearse", "--name", name, "--mode", mode, "--json"], env)

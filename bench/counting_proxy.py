@@ -8,7 +8,8 @@ import time
 from collections import Counter
 from contextlib import suppress
 
-SENT, READ = "sent", "read"
+SENT = "sent"
+READ = "read"
 _BLOCK_BYTES = 256 * 1024
 
 
@@ -20,16 +21,19 @@ class CountingProxy:
     """
 
     def __init__(self, target: int) -> None:
-        self._target, self._listener = target, socket.create_server(("127.0.0.1", 0))
+        self._target = target
+        self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.rate: float | None = None
-        self._counts, self._lock = Counter[str](), threading.Lock()
+        self._counts = Counter[str]()
+        self._lock = threading.Lock()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def take_counts(self) -> Counter[str]:
         """Return the bytes that clients have ``SENT`` and ``READ`` since the previous call."""
         with self._lock:
-            counts, self._counts = self._counts, Counter()
+            counts = self._counts
+            self._counts = Counter()
         return counts
 
     def close(self) -> None:

@@ -9,9 +9,12 @@ from bench.backup_tools import Borgmatic, Drkit, DumpOnly, ShellPipeline, Tool, 
 from bench.figures import MEGABYTES, TIMES, Figure, Results
 from bench.testbed import DATABASES, Testbed, dump_to_file, update_rows
 
-FIRST, UNCHANGED, CHANGED = "first run", "unchanged", "1 % changed"
+FIRST = "first run"
+UNCHANGED = "unchanged"
+CHANGED = "1 % changed"
 _INIT_SECONDS = "init_seconds"
-_BASELINE, _BASELINE_TARGET = "baseline", 1.05
+_BASELINE = "baseline"
+_BASELINE_TARGET = 1.05
 _TARGETS = {FIRST: 0.9, UNCHANGED: 0.85, CHANGED: 0.9}
 _OWN_MEMORY_MEGABYTES = 200
 _MEGABYTE = 1_000_000
@@ -27,14 +30,16 @@ def measure(testbed: Testbed, results: Results, rounds: int, baseline: Path | No
 
     With ``baseline``, compare drkit with that other drkit executable instead of the other tools.
     """
-    drkit, borgmatics = Drkit(testbed), [Borgmatic(testbed, compression) for compression in compressions()]
+    drkit = Drkit(testbed)
+    borgmatics = [Borgmatic(testbed, compression) for compression in compressions()]
     compared: list[Tool] = [drkit, *borgmatics]
     references: list[Tool] = [
         DumpOnly(testbed),
         *[ShellPipeline(testbed, compression) for compression in compressions()],
     ]
     if baseline is not None:
-        compared, references = [drkit, Drkit(testbed, _BASELINE, baseline.absolute())], []
+        compared = [drkit, Drkit(testbed, _BASELINE, baseline.absolute())]
+        references = []
     expected_sizes = dump_sizes(testbed)
     for number in range(1, rounds + 1):
         print(f"backup, round {number} of {rounds}", flush=True)

@@ -16,7 +16,8 @@ from drkit.common.errors import DrkitError
 from drkit.sources.postgres.load.pg_restore import SESSION_OPTIONS
 
 RESTORE = "restore"
-FROM_FILE, FROM_FILE_ANALYZED = "pg_restore --jobs 2 from a file", "pg_restore --jobs 2 from a file, analyze"
+FROM_FILE = "pg_restore --jobs 2 from a file"
+FROM_FILE_ANALYZED = "pg_restore --jobs 2 from a file, analyze"
 FROM_VAULT = "borg extract | pg_restore"
 BORGMATIC = "borgmatic restore"
 _TARGET = 1.1
@@ -28,7 +29,8 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
     """Measure each restore method. All load the same database of 1 GB into a new or empty database."""
     testbed = replace(testbed, rows=testbed.rows * 3 // 2)
     create_accounts(testbed, _DATABASE, seed=0.1)
-    drkit, borgmatic = Drkit(testbed), Borgmatic(testbed, default_compression())
+    drkit = Drkit(testbed)
+    borgmatic = Borgmatic(testbed, default_compression())
     dump = testbed.directory / "one.dump"
     for tool in (drkit, borgmatic):
         tool.reset()

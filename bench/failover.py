@@ -30,7 +30,8 @@ from drkit.drill.scenario_files import bundled_dir
 RESULT = "bench/results/failover.json"
 _LAB = ("--name", "failover")
 _STATE = ROOT / "build/failover"
-_SHORT_FAULT, _LONG_FAULT = 40, 90
+_SHORT_FAULT = 40
+_LONG_FAULT = 90
 """Seconds without power. Only a failover with the default settings needs the long one."""
 
 
@@ -79,7 +80,8 @@ def result_lines(report: FailoverReport) -> Iterator[str]:
     for drill, kind, before, after in report.comparisons():
         within = sum(seconds <= report.goals[kind] for seconds in after)
         yield f"| `{drill}` | {kind} | {describe_runs(before)} | {describe_runs(after)} | {within} of {len(after)} |"
-    runs, stall = (*report.before, *report.after), report.stall
+    runs = (*report.before, *report.after)
+    stall = report.stall
     yield ""
     yield (
         f"Profile `{report.profile}`. {sum(run.lost for run in runs)} of {sum(run.acknowledged for run in runs):,}"

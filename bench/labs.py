@@ -22,7 +22,8 @@ _LAB_SECONDS = 3600.0
 @contextmanager
 def temporary_lab(testbed: Testbed, *options: str) -> Iterator[dict[str, Any]]:
     """Start a lab with these options, yield its status document, and remove the lab on exit."""
-    name, env = f"bench-{os.getpid()}", lab_environment(testbed)
+    name = f"bench-{os.getpid()}"
+    env = lab_environment(testbed)
     try:
         yield json.loads(run([DRKIT, "lab", "up", "--name", name, *options, "--json"], env, _LAB_SECONDS))
     finally:

@@ -14,7 +14,8 @@ from bench.meter import Program
 from bench.testbed import PASSPHRASE, TINY, Testbed, borg
 from drkit.common.errors import DrkitError
 
-WARM, COLD = "points, warm caches", "points, cold caches"
+WARM = "points, warm caches"
+COLD = "points, cold caches"
 HELP = "--help"
 BORG = "borg list --json"
 _TARGET = 2.0

@@ -23,7 +23,9 @@ from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.details import ExportDetails
 from drkit_lab.control_plane import ControlPlane
 
-APPLY, MANY, FIFTH = "apply", "apply of many", "apply of a fifth"
+APPLY = "apply"
+MANY = "apply of many"
+FIFTH = "apply of a fifth"
 BARE = "8 bare PATCH requests at once"
 KUBECTL = "kubectl apply --server-side"
 _TARGET = 2.0
@@ -39,8 +41,10 @@ class _ExportFiles:
     def __init__(self, directory: Path, count: int) -> None:
         directory.mkdir()
         self.count = count
-        self.archive, self.details = directory / "archive", directory / "details.json"
-        self.lines, self.fifth = directory / "lines", directory / "fifth.json"
+        self.archive = directory / "archive"
+        self.details = directory / "details.json"
+        self.lines = directory / "lines"
+        self.fifth = directory / "fifth.json"
         with temporary_control_plane() as plane:
             ConfigMapGenerator(plane.access).fill(range(count))
             details = export(plane.access, self.archive)

@@ -14,7 +14,8 @@ from bench.meter import Program
 from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
 
-EXPORT, MANY = "export", "export of many"
+EXPORT = "export"
+MANY = "export of many"
 KUBECTL = "kubectl get -A -o yaml"
 # The commonly recommended method: one `get` for everything that `api-resources` lists.
 _KUBECTL_SCRIPT = 'exec >"$1"; kubectl get -A -o yaml "$(kubectl api-resources --verbs=list -o name | paste -sd,)"'
@@ -24,7 +25,8 @@ _TARGET_MEGABYTES = 200.0
 def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_count: int) -> None:
     """Compare both tools on ``count`` objects, then measure drkit's memory on ``large_count``."""
     with temporary_control_plane() as plane:
-        kubeconfig, path = plane.kubeconfig, f"{plane.programs}:{os.environ['PATH']}"
+        kubeconfig = plane.kubeconfig
+        path = f"{plane.programs}:{os.environ['PATH']}"
         meter = testbed.meter.with_servers(plane.pids)
         generator = ConfigMapGenerator(plane.access)
         generator.fill(range(count))

@@ -139,7 +139,9 @@ class Meter:
         self._wait_for_sessions()
         os.sync()
         self._wait_until_idle()
-        before, machine, started = self._cpu_seconds(), _external_cpu_seconds(), time.monotonic()
+        before = self._cpu_seconds()
+        machine = _external_cpu_seconds()
+        started = time.monotonic()
         own_peak = 0
         total_peak = 0
         output = ""
@@ -160,7 +162,9 @@ class Meter:
     def measure_call(self, function: Callable[[], None]) -> Measurement:
         """Measure a function whose child processes exit before it returns. Memory is not measured."""
         self._wait_until_idle()
-        before, machine, started = self._cpu_seconds(), _external_cpu_seconds(), time.monotonic()
+        before = self._cpu_seconds()
+        machine = _external_cpu_seconds()
+        started = time.monotonic()
         function()
         seconds = time.monotonic() - started
         after = self._cpu_seconds()

@@ -40,7 +40,9 @@ from drkit.vault.borg import open_vaults
 from drkit_lab import postgres
 
 _NAME = "shop"
-_PHYSICAL, _RPO, _IDLE = "physical restore", "rpo", "idle day"
+_PHYSICAL = "physical restore"
+_RPO = "rpo"
+_IDLE = "idle day"
 _PARALLEL_KILLS = 10
 _CONNECT_SECONDS = 180
 _LAST_WRITE = "select coalesce(max(tid), 0), count(*) from public.history"
@@ -53,7 +55,8 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=testbed.directory)))
         directory.chmod(0o711)
         server = stack.enter_context(postgres.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
-        source, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
+        source = replace(testbed, directory=directory, postgres=server, rows=rows)
+        box = testbed.box
         create_accounts(source, _NAME, seed=0.5)
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
         config = {
@@ -171,7 +174,8 @@ def measure_idle(testbed: Testbed, results: Results, *, quick: bool) -> None:
     Nothing is compacted, as with an append-only key. The segment is partly filled, and the vault has as many archives
     as after an idle week, because Borg stores their list with each batch.
     """
-    batches, per_day = IDLE_BATCHES * (2 if quick else MERGE_BATCHES + 1), 24 * 3600 / BATCH_SECONDS
+    batches = IDLE_BATCHES * (2 if quick else MERGE_BATCHES + 1)
+    per_day = 24 * 3600 / BATCH_SECONDS
     with _archived_server(testbed, 1000) as (source, archive):
         (stream,) = configured_streams(archive.config)
 

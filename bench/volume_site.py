@@ -21,7 +21,8 @@ from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.kube.api_server import resource as api_resource
 
 NAMESPACE = "bench"
-STORED, THROUGH_DRKIT = "stored", "through_drkit"
+STORED = "stored"
+THROUGH_DRKIT = "through_drkit"
 _SET_CHILD_SUBREAPER = 36
 _SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 _HOST = "kubernetes.io/hostname"
@@ -74,7 +75,8 @@ class VolumeSite:
         for kind in (_NODES, _VOLUMES, _CLAIMS):
             self.api.objects[kind.path] = []
         for volume in volumes:
-            name, claim = volume.name, {"namespace": NAMESPACE, "name": volume.name}
+            name = volume.name
+            claim = {"namespace": NAMESPACE, "name": volume.name}
             status = {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}
             term = {"matchExpressions": [{"key": _HOST, "operator": "In", "values": [name]}]}
             affinity = {"required": {"nodeSelectorTerms": [term]}}
@@ -87,11 +89,13 @@ class VolumeSite:
         """Run programs one after the other, and return their measurement and the bytes that they moved."""
         for proxy in (self.to_box, self.to_nodes):
             proxy.take_counts()
-        stored, reaped = self._stored_bytes(), _reaped_cpu_seconds()
+        stored = self._stored_bytes()
+        reaped = _reaped_cpu_seconds()
         with _waiting_for_orphans():
             measured = self.testbed.meter.run([(program,) for program in programs], self.directory)
         orphans = _reaped_cpu_seconds() - reaped - measured.cpu_seconds["programs"]
-        box, nodes = self.to_box.take_counts(), self.to_nodes.take_counts()
+        box = self.to_box.take_counts()
+        nodes = self.to_nodes.take_counts()
         moved = {SENT: box[SENT], READ: box[READ], STORED: self._stored_bytes() - stored, THROUGH_DRKIT: nodes.total()}
         background = max(0.0, measured.background_cpu_seconds - orphans)
         cpu_seconds = {**measured.cpu_seconds, "orphans": orphans}
@@ -113,7 +117,8 @@ def _waiting_for_orphans() -> Iterator[None]:
     def children() -> set[int]:
         return {process.pid for process in process_tree(os.getpid()) if process.parent == os.getpid()}
 
-    prctl, servers = ctypes.CDLL(None).prctl, children()
+    prctl = ctypes.CDLL(None).prctl
+    servers = children()
     prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:
         yield
@@ -141,7 +146,8 @@ def open_volume_site(testbed: Testbed) -> Iterator[VolumeSite]:
 
 
 def _install_keys(site: VolumeSite) -> None:
-    box, shell = site.testbed.box, site.directory / "node_shell"
+    box = site.testbed.box
+    shell = site.directory / "node_shell"
     shell.write_text(_NODE_SHELL.format(programs=Path(borg()).parent, cache=site.directory / "cache"))
     serve = shlex.join([borg(), "serve", "--append-only", "--restrict-to-path", str(site.storage)])
     with (box.directory / "authorized_keys").open("a") as lines:

@@ -127,7 +127,8 @@ class Drkit(VolumeTool):
         return self._program(argv, directory, BENCH_PASSPHRASE=PASSPHRASE)
 
     def _configuration(self) -> dict[str, Any]:
-        site, box = self.site, self.site.testbed.box
+        site = self.site
+        box = self.site.testbed.box
         # Without a jump host, drkit would take a node on loopback for its own machine.
         jump = f"root@127.0.0.1:{site.to_nodes.port}"
         nodes = {"user": "root", "port": box.port, "key": site.key("node"), "known_hosts": site.known_hosts}
@@ -164,7 +165,8 @@ class Borg(VolumeTool):
         return self._borg(self.volume, "extract", self._archive)
 
     def _borg(self, directory: Path, *arguments: str) -> Program:
-        url, shell = self.site.url(self.repository), self._ssh(self.site.testbed.box.key)
+        url = self.site.url(self.repository)
+        shell = self._ssh(self.site.testbed.box.key)
         return self._program([borg(), *arguments], directory, BORG_REPO=url, BORG_RSH=shell, BORG_PASSPHRASE=PASSPHRASE)
 
 

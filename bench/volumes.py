@@ -20,14 +20,21 @@ from bench.volume_site import STORED, THROUGH_DRKIT, VolumeSite, open_volume_sit
 from bench.volume_tools import Borg, Drkit, Restic, VolumeTool, find_restic
 from drkit.common.errors import DrkitError
 
-FIRST, UNCHANGED, CHANGED = "first backup", "nothing changed", "0.1 % changed"
-LISTING, ONE_FILE, RESTORE = "listing", "one file", "whole restore"
+FIRST = "first backup"
+UNCHANGED = "nothing changed"
+CHANGED = "0.1 % changed"
+LISTING = "listing"
+ONE_FILE = "one file"
+RESTORE = "whole restore"
 _CASES = (FIRST, UNCHANGED, CHANGED, LISTING, ONE_FILE, RESTORE)
 _TOOLS = (Drkit, Borg, Restic)
-_TINY, _FILES, _PHOTOS = "tiny", "files", "photos"
+_TINY = "tiny"
+_FILES = "files"
+_PHOTOS = "photos"
 """The tiny volume shows each tool's fixed start."""
 _THREE_NODES = "three nodes"
-_FILE_BYTES, _PHOTO_BYTES = 2_000, 2_000_000
+_FILE_BYTES = 2_000
+_PHOTO_BYTES = 2_000_000
 _FILES_PER_DIRECTORY = 100
 _NODE_BYTES_PER_SECOND = 4_000_000
 _SETTLE_SECONDS = 2.1
@@ -99,8 +106,11 @@ def _measure_backups(results: Results, volume: Volume, tools: Sequence[VolumeToo
 
 
 def _measure_restores(results: Results, volume: Volume, tools: Sequence[VolumeTool]) -> None:
-    name, file, digest = volume.path.name, volume.file(volume.files // 2), volume.digest()
-    content, into = (volume.path / file).read_bytes(), volume.path.with_name("extracted")
+    name = volume.path.name
+    file = volume.file(volume.files // 2)
+    digest = volume.digest()
+    content = (volume.path / file).read_bytes()
+    into = volume.path.with_name("extracted")
     for tool in tools:
         listed = _record(results, f"{name}, {LISTING}", tool, tool.list_files()).output.count("/file")
         into.mkdir()
@@ -118,7 +128,8 @@ def _measure_restores(results: Results, volume: Volume, tools: Sequence[VolumeTo
 def _measure_three_nodes(site: VolumeSite, results: Results, volumes: Sequence[Path]) -> None:
     """Compare one backup by drkit with Borg on one node after the other. Each node has one connection."""
     site.place_volumes(volumes)
-    drkit, borgs = Drkit(site, volumes[0]), [Borg(site, volume) for volume in volumes]
+    drkit = Drkit(site, volumes[0])
+    borgs = [Borg(site, volume) for volume in volumes]
     site.to_box.rate = _NODE_BYTES_PER_SECOND
     drkit.check_backup(_record(results, _THREE_NODES, drkit, drkit.back_up()))
     in_turn = [program for borg in borgs for program in (*borg.create(), borg.back_up())]
@@ -158,9 +169,11 @@ def _ratios(results: Results, volume: str) -> Iterator[Figure]:
         return Figure(f"{volume}, {title}", TIMES, _by_round(lambda a, b: a / b, ours, theirs), target)
 
     for case, target in {UNCHANGED: 0.5, CHANGED: 1.2, FIRST: 1.1, RESTORE: 1.1}.items():
-        peer, theirs = "Borg", values(case, Borg)
+        peer = "Borg"
+        theirs = values(case, Borg)
         if case == UNCHANGED:
-            peer, theirs = "the best peer", _by_round(min, theirs, values(case, Restic))
+            peer = "the best peer"
+            theirs = _by_round(min, theirs, values(case, Restic))
         # Borg's own start stays in both figures.
         starts = (_values(results, _TINY, case, tool, _CPU) for tool in (Drkit, Borg))
         after_start = _by_round(lambda total, ours, borgs: total - (ours - borgs), values(case, Drkit), *starts)

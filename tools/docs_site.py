@@ -92,7 +92,8 @@ def _command_sections(command: Any, name: str, parent: Any) -> Iterator[str]:
 
 def _config_sections(model: type[BaseModel], path: str) -> Iterator[str]:
     """Yield the table of a model's keys, and then those of the models below it."""
-    descriptions, properties = field_descriptions(model), model.model_json_schema()["properties"]
+    descriptions = field_descriptions(model)
+    properties = model.model_json_schema()["properties"]
     heading = "###" if "." in path.removesuffix(".NAME") else "##"
     yield f"\n{heading} `{path or 'drkit.yaml'}`\n\n{inspect.getdoc(model)}\n"
     yield "| Key | Type | Default | Meaning |\n|---|---|---|---|"

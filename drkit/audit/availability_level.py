@@ -69,7 +69,9 @@ class AvailabilityLevel(Value):
 
 def determine_level(snapshot: AuditSnapshot) -> AvailabilityLevel:
     """Return the availability level that follows from the node roles and the datastore type."""
-    nodes, servers, members = snapshot.nodes, snapshot.servers, snapshot.etcd_members
+    nodes = snapshot.nodes
+    servers = snapshot.servers
+    members = snapshot.etcd_members
     etcd_only = [node for node in members if not node.is_server]
     number = 1
     if len(nodes) <= 1:
@@ -84,9 +86,13 @@ def determine_level(snapshot: AuditSnapshot) -> AvailabilityLevel:
         or (len(servers) > 1 and not (members or snapshot.datastore))
     ):
         number = _SEPARATE_DATASTORE_LEVEL  # several servers without etcd imply an external datastore
-    title, tolerates, next_steps = LEVEL_TITLES[number], _TOLERATED_FAILURES[number], _NEXT_STEPS[number]
+    title = LEVEL_TITLES[number]
+    tolerates = _TOLERATED_FAILURES[number]
+    next_steps = _NEXT_STEPS[number]
     if number == _SEPARATE_DATASTORE_LEVEL and len(servers) > 1:
-        title, tolerates, next_steps = MULTI_SERVER_TITLE, _MULTI_SERVER_TOLERATES, _MULTI_SERVER_NEXT_STEPS
+        title = MULTI_SERVER_TITLE
+        tolerates = _MULTI_SERVER_TOLERATES
+        next_steps = _MULTI_SERVER_NEXT_STEPS
     summary = f"nodes {len(nodes)}, control-plane nodes {len(servers)}, etcd members {len(members)}"
     if snapshot.datastore:
         summary += f"; datastore {snapshot.datastore}"

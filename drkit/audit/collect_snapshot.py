@@ -99,16 +99,19 @@ def with_patches(snapshot: AuditSnapshot, api: HttpApi, config: Config) -> Audit
 
 def _with_provider(snapshot: AuditSnapshot, config: Config) -> AuditSnapshot:
     """Return the snapshot with the cluster's Hetzner resources added."""
-    token, key = config.cluster.token, "cluster.token"
+    token = config.cluster.token
+    key = "cluster.token"
     if token is None:
-        token, key = config.drills.token, "drills.token"
+        token = config.drills.token
+        key = "drills.token"
     if token is None:
         return snapshot.with_unknown([PROVIDER, BALANCER], "the provider was not queried: cluster.token is not set")
     try:
         project = read_project(secrets.fetch(token, key), cloud_endpoint())
     except SourceFailed as error:
         return snapshot.with_unknown([PROVIDER, BALANCER], error.message)
-    names, addresses = {node.name for node in snapshot.nodes}, {ip for node in snapshot.nodes for ip in node.ips}
+    names = {node.name for node in snapshot.nodes}
+    addresses = {ip for node in snapshot.nodes for ip in node.ips}
     snapshot = replace(snapshot, hetzner=select_cluster_resources(project, names, addresses))
     return replace(snapshot, balancer_checks=tuple(read_balancer_checks(snapshot)))
 

@@ -74,7 +74,8 @@ def _reconcile_machines(
     cluster: DrillCluster, declared: FailoverConfig, reporter: Reporter, *, plan: bool
 ) -> tuple[PatchResult, ...]:
     """Give new and rebuilt nodes and load balancers the settings for a fast failover."""
-    reachable, number = without_lost_agents(cluster, reporter), len(cluster.config.all_patches)
+    reachable = without_lost_agents(cluster, reporter)
+    number = len(cluster.config.all_patches)
     first, last = node_steps(reachable, declared.nodes)
     steps = [*first, *balancer_steps(cluster, slow_checks(cluster, declared.balancer)), *last]
     if not steps:

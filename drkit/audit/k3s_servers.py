@@ -92,7 +92,8 @@ def parse_etcd_usage(node: str, metrics: str) -> EtcdUsage | None:
 def parse_certificates(node: str, files: Mapping[str, bytes]) -> Iterator[CertificateInfo]:
     """Yield the first certificate of each k3s certificate file. The rest of a file is its chain."""
     for path, text in sorted(files.items()):
-        kind, location = "etcd" if _ETCD_TLS_PATH in path else "k3s", f"{node}: {path}"
+        kind = "etcd" if _ETCD_TLS_PATH in path else "k3s"
+        location = f"{node}: {path}"
         if path.endswith(_LISTENER_FILE):
             yield from _parse_listener_certificate(location, text)
         elif path.endswith(_CA_SUFFIX):

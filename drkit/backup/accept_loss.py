@@ -31,7 +31,10 @@ from drkit.vault.points.missing_archives import MissingArchive, recorded_archive
 from drkit.vault.points.point import Point
 from drkit.vault.site import Site
 
-ROLLBACK, MISSING, SHRINKAGE, HISTORY = "rollback", "missing", "shrinkage", "history"
+ROLLBACK = "rollback"
+MISSING = "missing"
+SHRINKAGE = "shrinkage"
+HISTORY = "history"
 _NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|{MISSING}/.+")
 """Missing archives may be an attack, so they cannot be accepted all at once."""
 

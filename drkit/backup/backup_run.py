@@ -87,7 +87,8 @@ def _create_recorded_point(
     site: Site, sources: Sequence[Source], reporter: Reporter, uncovered: list[UncoveredVolume], warnings: list[str]
 ) -> BackupOutcome:
     """Create a point, and add the outcome to the history, even if there is no point."""
-    cluster, clock = site.config.cluster.name, SystemClock()
+    cluster = site.config.cluster.name
+    clock = SystemClock()
     try:
         outcome = create_point(site, sources, clock, reporter, uncovered=uncovered, warnings=warnings)
     except DrkitError:

@@ -124,7 +124,11 @@ def sources_to_copy(site: Site, catalog: Catalog, settings: CopyConfig) -> dict[
 
 class _CopyRun:
     def __init__(self, site: Site, copy: StoredCopy, signer: signing.Signer, clock: Clock, reporter: Reporter) -> None:
-        self._site, self._copy, self._signer, self._clock, self._reporter = site, copy, signer, clock, reporter
+        self._site = site
+        self._copy = copy
+        self._signer = signer
+        self._clock = clock
+        self._reporter = reporter
         self._keep = timedelta(seconds=copy.settings.keep)
         self._indexes: Sequence[CopyIndex] = ()
         self._damaged = damaged_indexes(copy).read()
@@ -191,8 +195,10 @@ class _CopyRun:
         with self._lock("points"):
             catalog = self._site.read_catalog()
             self._errors += catalog.problems[:1]
-            listed, settings = {point.id: point for point in catalog.points}, self._copy.settings
-            interrupted, due = interrupted_subjects(self._copy) - {WAL}, {}
+            listed = {point.id: point for point in catalog.points}
+            settings = self._copy.settings
+            interrupted = interrupted_subjects(self._copy) - {WAL}
+            due = {}
             for point_id in sorted(interrupted & listed.keys()):
                 due[point_id] = [
                     item for item in listed[point_id].stored_sources if settings.volumes or not item.linked
@@ -208,7 +214,8 @@ class _CopyRun:
                         self._copy_point(catalog, listed[point_id], sources)
 
     def _copy_point(self, catalog: Catalog, point: Point, sources: Iterable[SourceEntry]) -> None:
-        site, upload = self._site, self._start(point.id)
+        site = self._site
+        upload = self._start(point.id)
         copies = SourceCopies(point.usable(open_descriptor(point, site.vaults, site.verifier).sources))
         contents = _PointContents(site, point, upload, self._reporter, self._copy.name)
         for source in sorted(sources, key=lambda source: source.linked is not None):
@@ -235,7 +242,9 @@ class _CopyRun:
         current = [index for index in self._indexes if index.locked_until > limit]
         known = {archive.name for index in current for archive in index.archives}
         with self._lock(WAL):
-            upload, added, errors = self._start(WAL), list[CopiedArchive](), list[DrkitError]()
+            upload = self._start(WAL)
+            added = list[CopiedArchive]()
+            errors = list[DrkitError]()
             for _ in range(_WAL_LISTINGS):  # the archiver may merge batches after a listing
                 known |= {archive.name for archive in added}
                 parts = [part for part in archived_parts(self._site, self._reporter) if part.entry.archive not in known]
@@ -252,7 +261,9 @@ class _CopyRun:
         """Return the errors of missing and damaged archives, which cost only themselves."""
         vaults = {part.entry.vault: self._site.vaults[part.entry.vault] for part in parts}
         ids = {archive.name: archive.archive_id for vault in vaults.values() for archive in vault.archives()}
-        errors, done, total = list[DrkitError](), 0, sum(part.entry.size for part in parts)
+        errors = list[DrkitError]()
+        done = 0
+        total = sum(part.entry.size for part in parts)
         with self._reporter.task(f"copying WAL to {self._copy.name}") as task:
             for entry, comment in parts:
                 if entry.archive not in ids:
@@ -279,7 +290,8 @@ class _CopyRun:
             )
         sha256 = hashlib.sha256(content).hexdigest()
         if not self._is_current(ESCROW, lambda index: index.escrow is not None and index.escrow.sha256 == sha256):
-            upload, name = self._start(ESCROW), archive_names.new_point_id(self._clock.now())
+            upload = self._start(ESCROW)
+            name = archive_names.new_point_id(self._clock.now())
             self._seal(ESCROW, upload, escrow=upload.add_encrypted(f"{ESCROW}/{name}.escrow.age", content))
 
 
@@ -301,14 +313,19 @@ class _PointContents:
     """The archives of one point, as they are uploaded."""
 
     def __init__(self, site: Site, point: Point, upload: CopyUpload, reporter: Reporter, copy: str) -> None:
-        self._site, self._point, self._upload, self._reporter, self._copy = site, point, upload, reporter, copy
+        self._site = site
+        self._point = point
+        self._upload = upload
+        self._reporter = reporter
+        self._copy = copy
         self.sources: list[str] = []
         self.archives: list[CopiedArchive] = []
         self.linked: dict[str, Pieces] = {}
 
     def add_source(self, copies: SourceCopies, source: str) -> None:
         entry = copies[source]
-        vault, name = self._site.vaults[entry.vault], f"{self._point.id}/{entry.vault}/{archive_names.slug(source)}"
+        vault = self._site.vaults[entry.vault]
+        name = f"{self._point.id}/{entry.vault}/{archive_names.slug(source)}"
         with self._reporter.task(f"copying {source} to {self._copy}") as task:
             with closing(checked_blocks(vault, entry, None if entry.linked else task)) as blocks:
                 files = {entry.path: self._upload.add_file(name, blocks)}
@@ -329,7 +346,8 @@ class _PointContents:
 
     def add_descriptor(self, catalog: Catalog) -> Iterator[CopiedArchive]:
         """Upload the descriptor. Also yield the signed records that verify the point, or accept its shrinkage."""
-        site, point = self._site, self._point
+        site = self._site
+        point = self._point
         descriptor = archive_names.descriptor_name(site.slug, point.id)
         text, _ = read_descriptor(point, site.vaults, site.verifier)
         pieces = self._upload.add_file(f"{point.id}/descriptor.json", [text])

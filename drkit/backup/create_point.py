@@ -44,7 +44,8 @@ from drkit.vault.vault import VaultListing
 _MAX_WARNINGS = 500
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)
-FIRST_INTERIM_SECONDS, _NEXT_INTERIM_SECONDS = 1800.0, 86400.0
+FIRST_INTERIM_SECONDS = 1800.0
+_NEXT_INTERIM_SECONDS = 86400.0
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,8 @@ def _store_and_seal(
     *,
     before_undo: bool,
 ) -> BackupOutcome:
-    config, vaults = site.config, {name: site.vaults[name] for name in sources}
+    config = site.config
+    vaults = {name: site.vaults[name] for name in sources}
     with (
         site.lock_vaults(vaults, "drkit backup", reporter),
         closing(_NewPoint(site, sources, clock, reporter)) as point,
@@ -159,7 +161,9 @@ class _NewPoint:
     """A recovery point while it is written. ``sources`` are by vault. The caller must ``close`` it."""
 
     def __init__(self, site: Site, sources: Mapping[str, Sequence[Source]], clock: Clock, reporter: Reporter) -> None:
-        self._config, self._cluster, self._vaults = site.config, site.slug, site.vaults
+        self._config = site.config
+        self._cluster = site.slug
+        self._vaults = site.vaults
         self._sources = sources
         self._clock = clock
         self._reporter = reporter
@@ -184,7 +188,8 @@ class _NewPoint:
 
     def _begin(self, created: datetime) -> None:
         """Choose the point id and start preparing the first archives while the vaults are opened."""
-        self._created, self._id = created, archive_names.new_point_id(created)
+        self._created = created
+        self._id = archive_names.new_point_id(created)
         source_locks = {source.name: Lock() for sources in self._sources.values() for source in sources}
         self._writers = {
             name: VaultWriter(

@@ -59,10 +59,12 @@ def make_room(draft: Descriptor, error: DescriptorTooLarge) -> tuple[Descriptor,
     owned.sort(key=lambda entry: -sizes[entry.name, entry.vault])
     largest = owned[0]
     if error.in_summary:  # even failed entries take room there, so one stands for many
-        name, reason = owner, "too many sources for one recovery point; some are not backed up"
+        name = owner
+        reason = "too many sources for one recovery point; some are not backed up"
         removed = {owner, *(entry.name for entry in owned[: len(owned) // 4 + 1])}
     else:
-        name, reason = largest.name, f"its metadata does not fit into the recovery point; {_HINT}"
+        name = largest.name
+        reason = f"its metadata does not fit into the recovery point; {_HINT}"
         removed = {name}
     failed = SourceEntry(
         name=name, kind=largest.kind, traits=largest.traits, vault=largest.vault, status=FAILED, error=reason

@@ -77,7 +77,8 @@ def _diff_pair(
     def renamed(descriptor: Descriptor) -> Descriptor:
         return descriptor.replace(sources=tuple(entry.replace(name=names[entry.name]) for entry in descriptor.sources))
 
-    before, after = read(old), read(new)
+    before = read(old)
+    after = read(new)
     yield from diff_descriptors(renamed(old.with_best_copies(before)), renamed(new.with_best_copies(after)))
     yield from diff_archives(
         before.replace(sources=tuple(old.usable(before.sources))),

@@ -97,7 +97,8 @@ def _trace_items(listings: Sequence[_Listing]) -> Iterator[FoundItem]:
         missing_since = None
         for state, period in groupby(states, key=lambda pair: pair[0]):
             points = [point for _, point in period]
-            last, first = points[0], points[-1]
+            last = points[0]
+            first = points[-1]
             if state is not None:
                 versions.append(
                     ItemVersion(first_seen=first.created, last_seen=last.created, point=last.id, summary=state.summary)
@@ -123,13 +124,17 @@ def _compile(pattern: str) -> Callable[[str], object]:
 
 class _Search:
     def __init__(self, site: Site, pattern: str, reporter: Reporter, problems: list[str]) -> None:
-        self._site, self._pattern, self._reporter, self.problems = site, pattern, reporter, problems
+        self._site = site
+        self._pattern = pattern
+        self._reporter = reporter
+        self.problems = problems
         self._matches = _compile(pattern)
         self._last_read: dict[tuple[str, str], Mapping[str, ItemState]] = {}
 
     def list_backups(self, backups: Sequence[SelectedSource]) -> Iterator[_Listing]:
         """Yield the matching items in each readable backup of one source."""
-        name, should_read = backups[0].source.name, self._should_read(backups)
+        name = backups[0].source.name
+        should_read = self._should_read(backups)
         for backup in backups:
             try:
                 items = self._read(backup) if should_read else {}
@@ -145,7 +150,8 @@ class _Search:
             yield _Listing(backup.point, matching, is_complete=backup.source.ok)
 
     def _should_read(self, backups: Sequence[SelectedSource]) -> bool:
-        source, size = backups[0].source, sum({backup.source.sha256: backup.source.size for backup in backups}.values())
+        source = backups[0].source
+        size = sum({backup.source.sha256: backup.source.size for backup in backups}.values())
         if not kind_of(source).reads_to_list or size <= _MAX_UNASKED_BYTES:
             return True
         if self._matches(source.name):
@@ -158,7 +164,8 @@ class _Search:
         return False
 
     def _read(self, backup: SelectedSource) -> Mapping[str, ItemState]:
-        kind, archive = kind_of(backup.source), (backup.source.name, backup.source.sha256)
+        kind = kind_of(backup.source)
+        archive = (backup.source.name, backup.source.sha256)
         if not (kind.reads_to_list and archive in self._last_read):
             self._last_read = {archive: read_backup(self._site, backup, kind.list_items, self._reporter)}
         return self._last_read[archive]

@@ -12,7 +12,8 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.vault.points.archive_names import slug
 
-_SHALLOW, _DEEP = "verification", "deep-verification"
+_SHALLOW = "verification"
+_DEEP = "deep-verification"
 
 
 def known_problems(cluster: str) -> StateFile[dict[str, Finding]]:

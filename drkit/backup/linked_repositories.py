@@ -112,7 +112,8 @@ def prune_linked(
     """
     failures = []
     for name, point_ids in removed.items():
-        vault, before = site.vaults[name], entries_by_repository(points, name)
+        vault = site.vaults[name]
+        before = entries_by_repository(points, name)
         after = entries_by_repository((point for point in points if point.id not in point_ids), name)
         record = written_repositories(vault, site.slug)
         sources = record.read() | {repository: entries[0].name for repository, entries in before.items()}

@@ -52,7 +52,8 @@ class SourceReader:
         self.watchdog = Watchdog(config.stall_timeout)
         self.details: dict[str, Any] = {}
         """Valid after ``finish``."""
-        self._source, self._config = source, config
+        self._source = source
+        self._config = config
         self._resources = ExitStack()
         self._size = 0
 
@@ -64,7 +65,8 @@ class SourceReader:
         with ExitStack() as stack:
             self._stream = stack.enter_context(self._source.open())
             self.watchdog.note_progress()
-            head, poll = io.BytesIO(), select.poll()
+            head = io.BytesIO()
+            poll = select.poll()
             poll.register(self.fileno(), select.POLLIN)
             while head.tell() <= SMALL_SOURCE_BYTES:
                 process.pause(0)  # ends on a shutdown or a cancellation
@@ -164,7 +166,10 @@ class SourceOpener:
         self._ahead_pool = ThreadPoolExecutor(PARALLEL_READS, "read ahead")
         self._ahead: dict[int, Future[SmallSource | None]] = {}
         self._next_ahead = 0
-        self._sources, self._source_locks, self._clock, self._prepare = sources, source_locks, clock, prepare
+        self._sources = sources
+        self._source_locks = source_locks
+        self._clock = clock
+        self._prepare = prepare
         self._pool = ThreadPoolExecutor(1, "open source")
         self._closed = threading.Event()
         self._prefetched: dict[int, Future[SmallSource | LargeSource]] = {}
@@ -247,7 +252,8 @@ class SourceOpener:
                 self._prepare(source, large=large)
             if not large:
                 stream.finish()
-                details, ended = stream.details, self._clock.now()
+                details = stream.details
+                ended = self._clock.now()
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
             return LargeSource(
                 source=source,

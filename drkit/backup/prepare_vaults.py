@@ -101,7 +101,8 @@ def orphaned_archives(
     sealed = {
         parts.point for name, parts in parsed.items() if name == str(parts) and parts.part == archive_names.DESCRIPTOR
     }
-    sealed, crashed = {*sealed, *sealed_elsewhere}, set(crashed)
+    sealed = {*sealed, *sealed_elsewhere}
+    crashed = set(crashed)
     return sorted(
         name
         for name, parts in parsed.items()

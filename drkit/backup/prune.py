@@ -57,7 +57,8 @@ def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -
     with site.lock_vaults(() if plan else site.vaults, "drkit prune", reporter):
         survey = survey_vaults(site, reporter)
         survey.require_intact()
-        points, now = survey.catalog.points, clock.now()
+        points = survey.catalog.points
+        now = clock.now()
         expired = _expired_continuous(site, now, reporter, update_state=not plan)
         in_use = points_in_use(now - RESUME_PERIOD)
         results = {name: _apply_retention(site, name, points, in_use, now) for name in site.vaults}
@@ -89,7 +90,9 @@ def drop_point(site: Site, name: str, confirm: Confirm, clock: Clock, reporter: 
     with site.lock_vaults(site.vaults, "drkit points drop", reporter):
         survey = survey_vaults(site, reporter)
         survey.require_intact()
-        point, points, now = survey.catalog.find(point_id), survey.catalog.points, clock.now()
+        point = survey.catalog.find(point_id)
+        points = survey.catalog.points
+        now = clock.now()
         _expired_continuous(site, now, reporter, update_state=False)  # compacting would make a loss there final too
         if point_id in points_in_use(now - RESUME_PERIOD):
             raise PreflightFailed(
@@ -141,7 +144,9 @@ def _remove_points(
     now: datetime,
     reporter: Reporter,
 ) -> None:
-    vault, listing, check = site.vaults[name], survey.listings[name], survey.checks[name]
+    vault = site.vaults[name]
+    listing = survey.listings[name]
+    check = survey.checks[name]
     if not listing.archives:
         return
     to_delete = deletion_order(site.slug, listing.archives, points)

@@ -45,7 +45,8 @@ def list_files(site: Site, point: str, source: str, path: str, reporter: Reporte
     catalog = site.read_catalog()
     selector = resolve_selector(source, known_sources(catalog.points))
     backup = find_backup(catalog, point, selector.name)
-    source, paths = backup.source.name, parse_paths([f"{selector.item}/{path}"]) if selector.item else paths
+    source = backup.source.name
+    paths = parse_paths([f"{selector.item}/{path}"]) if selector.item else paths
     files = read_backup(site, backup, partial(find_kind(source).list_files, paths=paths), reporter)
     return FileList(point=backup.point.id, source=source, files=files)
 
@@ -54,7 +55,8 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
     """Return an item, named as by ``drkit find``. The point ``latest`` is its source's newest backup."""
     catalog = site.read_catalog()
     selector = resolve_selector(name, known_sources(catalog.points))
-    kind, name = find_kind(selector.name), name if selector.item else selector.name
+    kind = find_kind(selector.name)
+    name = name if selector.item else selector.name
     backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
     text = read_backup(site, backup, partial(kind.format_item, name=name, public=public), reporter)
     return PrintedItem(point=backup.point.id, name=name, text=text)
@@ -63,7 +65,8 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
 def read_backup(site: Site, backup: SelectedSource, read: Callable[[SourceEntry, Vault], T], reporter: Reporter) -> T:
     """Return the result of ``read`` for the first readable copy of a backup."""
     require_configured_vaults([backup], site.vaults)
-    point, name = backup.point, backup.source.name
+    point = backup.point
+    name = backup.source.name
     copies = SourceCopies(point.usable(open_descriptor(point, site.vaults, site.verifier, reporter.warn).sources))
     return copies.with_fallback(lambda: read(copies[name], site.vaults[copies[name].vault]), reporter.warn)
 

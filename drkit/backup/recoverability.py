@@ -168,7 +168,8 @@ def longest_interval(schedule: str) -> float | None:
 
     The sample covers at least eight days, to include a weekend, and at least a year of monthly runs.
     """
-    longest, previous = None, _SAMPLE_START
+    longest = None
+    previous = _SAMPLE_START
     try:
         for number, run in enumerate(CronSim(schedule, _SAMPLE_START)):
             if number:  # the first run has no predecessor

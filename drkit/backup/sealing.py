@@ -85,7 +85,10 @@ class _VaultHistory:
     """The earlier points of one vault, seen from the new point."""
 
     def __init__(self, config: Config, new: Descriptor, vault: Vault, reporter: Reporter) -> None:
-        self._config, self._new, self._vault, self._reporter = config, new, vault, reporter
+        self._config = config
+        self._new = new
+        self._vault = vault
+        self._reporter = reporter
         self._cluster = archive_names.slug(config.cluster.name)
         self._verifier = signing.load_verifier(config)
         self._created = new.created
@@ -136,7 +139,8 @@ class _VaultHistory:
 
     def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield the databases and volumes that the new point is the first to find removed."""
-        new, configured = self._new, expected_sources(self._config)
+        new = self._new
+        configured = expected_sources(self._config)
         with_new = [Point(new.summarize(), {}), *points]
         seen = {source.name for source in new.sources}
         for point in points:

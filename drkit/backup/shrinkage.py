@@ -18,7 +18,8 @@ from drkit.vault.points.descriptor import Shrinkage, SourceEntry
 from drkit.vault.points.point import Point
 
 SHRINKAGE_KEY_PREFIX = "shrinkage/"
-_NOISE_ITEMS, _NOISE_BYTES = 10, 1024 * 1024
+_NOISE_ITEMS = 10
+_NOISE_BYTES = 1024 * 1024
 """Smaller losses count only if nothing is left."""
 _MAX_SHOWN = 3
 
@@ -55,7 +56,8 @@ def detect_shrinkage(
         lost = []
         for key in sorted(falling & counts.keys(), key=lambda key: (not key[1], key)):
             unit, item = key
-            before, after = counts[key], current.get(key, 0)
+            before = counts[key]
+            after = current.get(key, 0)
             if _is_halved(unit, before, after) and not _is_halved(unit, before, previous[key]):
                 falling.remove(key)
                 lost.append(f"{shorten(item, 200) or 'total'}: {before} → {after} {unit}")

@@ -111,7 +111,9 @@ def summarize_events(events: Iterable[SourceEvent], sources: Collection[str], da
     for event in sorted(events, key=lambda event: event.at):
         by_day[event.at.date()].append(event)
         if event.stored:
-            sizes, first_sizes, since = sizes | event.stored, event.stored | first_sizes, since or event.at
+            sizes = sizes | event.stored
+            first_sizes = event.stored | first_sizes
+            since = since or event.at
     marks = [_mark_day(by_day[day]) for day in days]
     return BackupHistory(
         days=tuple(days),

@@ -53,7 +53,8 @@ from drkit.vault.vault import StoredFiles, Vault
 
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
 """The small sources in memory are stored once they reach this size."""
-_MAX_SHOWN, _MAX_WARNINGS = 3, 50
+_MAX_SHOWN = 3
+_MAX_WARNINGS = 50
 _SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost, VaultFull)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
 
@@ -85,8 +86,11 @@ class VaultWriter:
         self.transient = True
         """Whether all errors so far were transient."""
         self.warnings: list[str] = []
-        self._cluster, self._point, self._sources = archive_names.slug(config.cluster.name), point, sources
-        self._clock, self._reporter = clock, reporter
+        self._cluster = archive_names.slug(config.cluster.name)
+        self._point = point
+        self._sources = sources
+        self._clock = clock
+        self._reporter = reporter
         self._opener = SourceOpener(sources, source_locks, clock, self._prepare, config)
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
@@ -177,7 +181,8 @@ class VaultWriter:
 
     def _back_up_with_retries(self, position: int) -> None:
         """Store a large source, keep a small one for later, or record the failure."""
-        source, started = self._sources[position], self._clock.now()
+        source = self._sources[position]
+        started = self._clock.now()
 
         def note(message: str) -> None:
             self._reporter.note(f"{self._label(source)}: {message}")
@@ -222,7 +227,8 @@ class VaultWriter:
             task.update(count)
             large.stream.note_size(count)
 
-        source, name = large.source, self._own_archive_name(large.source)
+        source = large.source
+        name = self._own_archive_name(large.source)
         with closing(large.resources):
             store = partial(
                 self.vault.store, name, large.stream, file_name=source.file_name, head=large.head, progress=progress
@@ -243,7 +249,8 @@ class VaultWriter:
 
     def _store_small_sources(self) -> None:
         """Store the small sources that were read so far, or set ``vault_error``."""
-        sources, self._unstored = self._unstored, []
+        sources = self._unstored
+        self._unstored = []
         if not sources or self.vault_error is not None:
             return
         by_path = {f"{archive_names.slug(small.source.name)}/{small.source.file_name}": small for small in sources}

@@ -37,7 +37,9 @@ class Transfers:
     """The running transfers of one backup."""
 
     def __init__(self, site: Site, clock: Clock, reporter: Reporter) -> None:
-        self._site, self._clock, self._reporter = site, clock, reporter
+        self._site = site
+        self._clock = clock
+        self._reporter = reporter
         self.futures: list[Future[None]] = []
         self._results: dict[tuple[str, str], Source] = {}
         self._turns = threading.Semaphore(PARALLEL_TRANSFERS)
@@ -56,7 +58,8 @@ class Transfers:
 
     def name_repositories(self, vault: str, sources: Sequence[Source]) -> dict[str, str]:
         """Return the repository of each source beside a vault, which is created if needed. Nothing if it fails."""
-        site, names = self._site, [source.name for source in sources]
+        site = self._site
+        names = [source.name for source in sources]
         try:
             try:
                 repositories = {name: site.vaults[vault].linked_name(site.slug, name) for name in names}
@@ -117,7 +120,8 @@ class Transfers:
 
     def _transfer(self, source: Source, vault: str, name: str, task: Task) -> Transfer:
         assert isinstance(source, LinkedSource)  # noqa: S101 - start_transfers selects them
-        config, repository = self._site.config, self._site.vaults[vault].linked(name)
+        config = self._site.config
+        repository = self._site.vaults[vault].linked(name)
         with acquire_vault_lock(repository, _label(source, vault), config.vaults[vault].lock_wait, self._reporter):
             call = TransferCall(
                 config=config,

@@ -69,7 +69,9 @@ class VerifyRun:
     """
 
     def __init__(self, site: Site, clock: Clock, reporter: Reporter, *, from_vault: str = "") -> None:
-        self._config, self._vaults, self._verifier = site.config, site.vaults, site.verifier
+        self._config = site.config
+        self._vaults = site.vaults
+        self._verifier = site.verifier
         self._clock = clock
         self._reporter = reporter
         self._recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
@@ -242,7 +244,8 @@ class VerifyRun:
 
     def read_due(self, catalog: Catalog) -> dict[str, read_log.ReadCoverage]:
         """Read the archives that are due, and return the coverage of each reachable vault."""
-        cluster, now = self._config.cluster.name, self._clock.now()
+        cluster = self._config.cluster.name
+        now = self._clock.now()
         unreachable = {vault for point in catalog.points for vault in point.unreachable_vaults}
         if not catalog.problems:
             read_log.prune_read_log(cluster, catalog.points)
@@ -263,7 +266,9 @@ class VerifyRun:
 
     def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
         """Read the share of a linked repository that is due. The loss of the newest backup cannot be accepted."""
-        newest, now, log = entries[0], self._clock.now(), last_shares(self._config.cluster.name)
+        newest = entries[0]
+        now = self._clock.now()
+        log = last_shares(self._config.cluster.name)
         accepted = self._recorded[newest.vault].accepted
         entries = [newest, *(entry for entry in entries[1:] if not is_accepted_loss(entry.linked, accepted))]
         share = due_share(log.read().get(repository), now, cycle, newest.size)
@@ -315,7 +320,8 @@ class VerifyRun:
         if not sources:
             return
         vaults = ", ".join(sorted({source.vault for source in sources}))
-        done, total = [0] * len(sources), sum(source.file_size for source in sources)
+        done = [0] * len(sources)
+        total = sum(source.file_size for source in sources)
         abandoned = threading.Event()
 
         def count(index: int, block: bytes) -> None:

@@ -89,7 +89,8 @@ class CopyVerification:
             subject = f"{_contents(index)} in copy {self.copy.name}"
             with self.findings.collect(subject), self.reporter.task(f"reading {subject}") as task:
                 pieces = dict.fromkeys(self._pieces(index))
-                done, total = 0, sum(piece.size for piece in pieces)
+                done = 0
+                total = sum(piece.size for piece in pieces)
                 for piece in pieces:
                     self.copy.read(piece, decrypt=piece != index.escrow)
                     done += piece.size
@@ -113,7 +114,8 @@ class CopyVerification:
         descriptor = decode_descriptor(text, self.site.verifier, choice.point.summary.sha256)
         entry = next(entry for entry in choice.point.usable(descriptor.sources) if entry.name == choice.source.name)
         with self.reporter.task(f"restoring {subject}") as task:
-            vault, config = backups.vaults[entry.vault], self.site.config
+            vault = backups.vaults[entry.vault]
+            config = self.site.config
             return restore_or_read(
                 VerifyCall(
                     entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=self.reporter, task=task

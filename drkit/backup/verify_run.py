@@ -106,7 +106,9 @@ def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyRepo
         NoSuchPoint: there is nothing to verify.
         DrkitError: the only vault is unreachable.
     """
-    clock, deep, from_vault = SystemClock(), request.deep, request.from_vault
+    clock = SystemClock()
+    deep = request.deep
+    from_vault = request.from_vault
     if from_vault in site.copies:
         return _verify_copy(site, request, reporter)
     for warning in describe_unreadable_records(site.vaults.values(), site.slug):
@@ -148,9 +150,12 @@ def _check_copies(site: Site, findings: FindingLog, reporter: Reporter, *, read:
 
 
 def _verify_copy(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyReport:
-    copy, findings, now = site.copies[request.from_vault], FindingLog(), SystemClock().now()
+    copy = site.copies[request.from_vault]
+    findings = FindingLog()
+    now = SystemClock().now()
     verification = CopyVerification(site, copy, findings, reporter, now)
-    indexes, backups = verification.check_versions(), site.list_backups(copy.name)
+    indexes = verification.check_versions()
+    backups = site.list_backups(copy.name)
     point = backups.catalog.find(request.point) if request.point else None
     if request.deep:
         chosen = select_sources(site, backups.catalog, point, reporter).chosen
@@ -166,7 +171,8 @@ def find_point(catalog: Catalog, request: VerifyRequest) -> Point | None:
     """Return the point that the request names, if any."""
     if not request.point:
         return None
-    point, vault = catalog.find(request.point), request.from_vault
+    point = catalog.find(request.point)
+    vault = request.from_vault
     if vault in {listing.vault for listing in catalog.listings} and not point.copies_in(vault):
         raise NoSuchPoint(f"no archive of {point.id} found in vault {vault}", f"drkit points show {point.id}")
     return point

@@ -59,6 +59,7 @@ def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Report
     descriptor = open_descriptor(choice.point, site.vaults, site.verifier)
     entry = next(entry for entry in descriptor.sources if entry.location == choice.source.location)
     with reporter.task(f"loading {entry.name} into PostgreSQL {major}") as task:
-        vault, config = site.vaults[entry.vault], site.config
+        vault = site.vaults[entry.vault]
+        config = site.config
         call = VerifyCall(entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=reporter, task=task)
         return try_restore(partial(kind_of(entry).verify_upgrade, call, major), config.stall_seconds(entry.size))

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-VERBOSE_VARIABLE, DEBUG_VARIABLE = "DRKIT_VERBOSE", "DRKIT_DEBUG"
+VERBOSE_VARIABLE = "DRKIT_VERBOSE"
+DEBUG_VARIABLE = "DRKIT_DEBUG"
 """Set to 1 by ``--verbose`` and ``--debug``."""
 
 

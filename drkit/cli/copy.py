@@ -45,7 +45,8 @@ def copy(
     from drkit.common.values import to_document
     from drkit.vault.site import open_site
 
-    site, request = open_site(config_file, uses_records=True), CopyRequest(names=names or (), only_wal=only_wal)
+    site = open_site(config_file, uses_records=True)
+    request = CopyRequest(names=names or (), only_wal=only_wal)
     with reporter() as progress:
         report = copy_backups(site, request, SystemClock(), progress)
         for later in report.errors[1:]:

@@ -96,7 +96,8 @@ def _command_groups(commands: Mapping[str, Command]) -> dict[str, str]:
 
 
 def _write_parameters(command: Command, ctx: Context, formatter: HelpFormatter) -> None:
-    arguments, options = {}, {}
+    arguments = {}
+    options = {}
     for parameter in command.get_params(ctx):
         record = parameter.get_help_record(ctx)
         if record and isinstance(parameter, TyperArgument):

@@ -87,7 +87,8 @@ def run_init(request: InitRequest) -> None:
 
 
 def _set_up(request: InitRequest) -> None:
-    file, location = request.to.resolve(), parse_vault_location(request.options.vault)
+    file = request.to.resolve()
+    location = parse_vault_location(request.options.vault)
     request = replace(request, options=replace(request.options, vault=location))
     document: dict[str, object] = {}
     if request.force or not request.to.exists():
@@ -159,7 +160,8 @@ def _find_next_step(request: InitRequest, found: DiscoveredCluster) -> str:
 
 def _require_same_setup(request: InitRequest) -> None:
     """Refuse options that describe another setup, and a file that is only a template."""
-    config, options = read_own_config(request.to)[0], request.options
+    config = read_own_config(request.to)[0]
+    options = request.options
     databases = [entry.name for entry in config.databases if isinstance(entry, DsnDatabase)]
     given = (
         (options.name, config.cluster.name),
@@ -313,7 +315,8 @@ def _test_connection(text: str, *, ask_password: bool) -> tuple[Dsn, str]:
 
 
 def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -> DiscoveredCluster:
-    name, vault = discovery.name or discovery.database or "k3s", discovery.vault
+    name = discovery.name or discovery.database or "k3s"
+    vault = discovery.vault
     directory = str(request.to.with_name("backups").absolute())
     if not request.interactive:
         return discovery.replace(name=name, vault=vault or (directory if discovery.database else ""))

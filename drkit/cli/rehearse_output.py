@@ -15,7 +15,8 @@ _MAX_CHANGES = 8
 
 def format_upgrade(report: UpgradeReport, *, verbose: bool) -> Iterator[str]:
     """Yield the outages, the changes, and last the problems."""
-    verdict, findings = report.verdict, sorted(report.findings, key=lambda finding: finding.severity.rank)
+    verdict = report.verdict
+    findings = sorted(report.findings, key=lambda finding: finding.severity.rank)
     for probe in dict.fromkeys(series.probe for series in verdict.series if series.kind != CONTROL):
         longest = max(series.longest for series in verdict.series if series.probe == probe)
         yield f"{probe}: {f'down for {longest:.1f} s' if longest else 'no outage'}"

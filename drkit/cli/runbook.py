@@ -78,5 +78,6 @@ def _print_runbook(page: FilledPage) -> None:
 
     notes = "\n>\n".join(f"> {printable(note)}" for note in page.preamble)
     parts = (f"# {printable(page.title)}", notes, add_config_option(page.text))
-    markdown, width = mask("\n\n".join(filter(None, parts))), output_width()
+    markdown = mask("\n\n".join(filter(None, parts)))
+    width = output_width()
     print(printable_lines(markdown if width == sys.maxsize else render_text(markdown, width)))

@@ -188,7 +188,8 @@ def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
         return "never" if moment is None else f"{moment.astimezone(load_time_zone(job.time_zone)):%Y-%m-%d %H:%M}"
 
     upcoming = "now" if job.next <= now else local(job.next)
-    last, result = job.last, ""
+    last = job.last
+    result = ""
     if last is not None:
         streak = f" ({job.consecutive_failures} in a row)" if job.consecutive_failures > 1 else ""
         outcome = last.outcome if last.outcome is JobOutcome.DONE else last.outcome.upper() + streak

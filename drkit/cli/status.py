@@ -57,7 +57,8 @@ def status(
     from drkit.vault.site import open_site
 
     if release := search_release(config_file):
-        result, vault_error = read_remote_status(release), None
+        result = read_remote_status(release)
+        vault_error = None
     else:
         result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
     if html is not None:

@@ -126,7 +126,9 @@ def _conclude(report: VerifyReport) -> tuple[int, str]:
 
 
 def _print_report(report: VerifyReport) -> None:
-    shown, failures, left_out = report.checked, report.failures, report.refused
+    shown = report.checked
+    failures = report.failures
+    left_out = report.refused
     only_read = report.read_not_restored
     if len(shown) > _MAX_LISTED and not is_verbose():
         shown = [item for item in shown if item.problems or item.subject in left_out or item.subject in only_read]

@@ -85,7 +85,8 @@ def check_addons(config: Config, api: HttpApi) -> tuple[PatchResult, ...]:
         ConfigurationError: the cluster does not serve the kind of a patch.
         KubeUnreachable: the API is unreachable.
     """
-    nodes, owned_addons = _connect_servers(config, api), find_owned_addons(config, api)
+    nodes = _connect_servers(config, api)
+    owned_addons = find_owned_addons(config, api)
     return (
         *ensure_skip_files(nodes, owned_addons, dry_run=True),
         *ensure_manifests(nodes, owned_addons, api, dry_run=True),
@@ -152,7 +153,8 @@ def ensure_manifests(
     """Write outdated replacement manifests from the live objects, and yield a result for each AddOn and server."""
 
     def ensure(node: Node, addon: OwnedAddon, directory: str) -> PatchResult:
-        path, manifest = f"{directory}/{OWNED_MANIFEST_PREFIX}{addon.name}.yaml", f"{directory}/{addon.name}.yaml"
+        path = f"{directory}/{OWNED_MANIFEST_PREFIX}{addon.name}.yaml"
+        manifest = f"{directory}/{addon.name}.yaml"
         result = PatchResult(
             addon.number, f"{OWNED_MANIFEST_PREFIX}{addon.name}.yaml on {node.name}", DRIFTED if dry_run else APPLIED
         )

@@ -128,7 +128,8 @@ def choose_instance(
     cluster: Ref, view: PostgresView, pods: Iterable[PodView], preferred: Role
 ) -> PostgresInstance | str:
     """Return an instance in the preferred role, else the primary, else the reason why there is none."""
-    primary, target = view.current_primary, view.target_primary
+    primary = view.current_primary
+    target = view.target_primary
     if not primary:
         return "it has no primary yet"
     if target == "pending":  # the operator's marker, not a pod

@@ -30,8 +30,12 @@ _REVISION_ANNOTATION: Final = "deployment.kubernetes.io/revision"
 _VALUES_FIELD: Final = "valuesContent"
 """The field of HelmChart and HelmChartConfig that holds YAML as text."""
 
-UNCHANGED, DRIFTED, APPLIED = "unchanged", "drifted", "applied"
-CONFLICT, REFUSED, FORBIDDEN = "conflict", "refused", "forbidden"
+UNCHANGED = "unchanged"
+DRIFTED = "drifted"
+APPLIED = "applied"
+CONFLICT = "conflict"
+REFUSED = "refused"
+FORBIDDEN = "forbidden"
 
 _STATE_MESSAGES: Final = {
     UNCHANGED: "as declared",
@@ -268,7 +272,8 @@ def _try_patch(api: KubeApi, patch: ResolvedPatch, *, dry_run: bool, take_over: 
 def _server_side_apply(
     api: KubeApi, patch: ResolvedPatch, live: Object | None, *, dry_run: bool, take_over: bool
 ) -> PatchResult:
-    owners, state = "", DRIFTED if dry_run else APPLIED
+    owners = ""
+    state = DRIFTED if dry_run else APPLIED
     try:
         after = api.apply(patch.path, patch.obj, dry_run=dry_run, take_over=False, manager=PATCH_FIELD_MANAGER)
     except KubeRefused as error:
@@ -276,7 +281,8 @@ def _server_side_apply(
             raise
         owners = api_errors.describe_conflicts(error)
         if not (take_over or _only_drkit_managers(api_errors.conflicting_managers(error))):
-            state, dry_run = CONFLICT, True
+            state = CONFLICT
+            dry_run = True
         # Force the dry run of a conflicting patch too, in order to show the difference.
         after = api.apply(patch.path, patch.obj, dry_run=dry_run, take_over=True, manager=PATCH_FIELD_MANAGER)
     change = compute_drift(patch.kind, live, after)

@@ -20,9 +20,11 @@ def full_image_name(image: str) -> str:
     name, _, digest = image.partition("@")
     first, slash, path = name.partition("/")
     if not slash or not (first == "localhost" or "." in first or ":" in first):
-        first, path = _DEFAULT_REGISTRY, name
+        first = _DEFAULT_REGISTRY
+        path = name
     if first in {_DEFAULT_REGISTRY, "index.docker.io"}:
-        first, path = _DEFAULT_REGISTRY, path if "/" in path else f"library/{path}"
+        first = _DEFAULT_REGISTRY
+        path = path if "/" in path else f"library/{path}"
     repository, _, tag = path.partition(":")
     return f"{first}/{repository}@{digest}" if digest else f"{first}/{repository}:{tag or 'latest'}"
 

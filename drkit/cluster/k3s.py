@@ -30,7 +30,8 @@ KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
 API_PORT = 6443
 CLIENT_PORT = 6444
 """The default ``lb-server-port``: the loopback port of an agent's proxy to the API server."""
-SERVER_UNIT, AGENT_UNIT = "k3s", "k3s-agent"
+SERVER_UNIT = "k3s"
+AGENT_UNIT = "k3s-agent"
 HEARTBEAT_DROP_IN = "agent/etc/kubelet.conf.d/zz-drkit-failover.conf"
 """In the data directory of each node after ``drkit harden --failover``. It sorts after the user's drop-ins."""
 WIREGUARD_PATTERN = "/etc/wireguard/*.conf"
@@ -164,7 +165,8 @@ def parse_service(files: Mapping[str, bytes], unit: str) -> K3sService:
     """
     environment: dict[str, str] = {}
     argv: list[str] = []
-    environment_files, directives = environment_paths(unit), tuple[tuple[str, str], ...]()
+    environment_files = environment_paths(unit)
+    directives = tuple[tuple[str, str], ...]()
     for path, text in _matching_files(files, unit_paths(unit)):
         fragment = _parse_unit(path, text)
         environment |= fragment.environment
@@ -301,7 +303,8 @@ def port_argument(args: Iterable[str], flag: str) -> int:
 
 def backup_patterns(node_settings: K3sSettings) -> tuple[str, ...]:
     """Return glob patterns for the k3s files needed to rebuild a node, without datastore and containers."""
-    data, server = node_settings.data_directory, node_settings.server_directory
+    data = node_settings.data_directory
+    server = node_settings.server_directory
     services = [
         path
         for name in (SERVER_UNIT, AGENT_UNIT)
@@ -348,8 +351,10 @@ def is_compatible(installed: str, original: str) -> bool:
 
     Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
     """
-    new, old = fields.parse_version(installed), fields.parse_version(original)
+    new = fields.parse_version(installed)
+    old = fields.parse_version(original)
     if new is None or old is None:
         return installed == original
-    (major, minor, patch), (old_major, old_minor, old_patch) = new, old
+    (major, minor, patch) = new
+    (old_major, old_minor, old_patch) = old
     return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

@@ -29,7 +29,8 @@ from drkit.common import process
 from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused
 
-NAMESPACE, NAME = "kube-system", "drkit"
+NAMESPACE = "kube-system"
+NAME = "drkit"
 _COLLECTION_PATH = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"
 _PATH = f"{_COLLECTION_PATH}/{NAME}"
 _OPERATION_ANNOTATION = "drkit/operation"
@@ -83,7 +84,10 @@ class HeldLease:
     def __init__(self, api: KubeApi, identity: str, version: str, clock: Clock, timing: LeaseTiming) -> None:
         self.identity = identity
         self.lost = ""
-        self._api, self._version, self._clock, self._timing = api, version, clock, timing
+        self._api = api
+        self._version = version
+        self._clock = clock
+        self._timing = timing
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._renew_loop, name="renew the lease", daemon=True)
         self._thread.start()
@@ -190,7 +194,8 @@ class _Acquisition:
             if current is not None and current.holder == self.identity:
                 return _version(lease)  # an earlier attempt succeeded, but its response was lost
             if current is not None and first_seen is None:
-                first_seen, since = current, self.clock.monotonic()
+                first_seen = current
+                since = self.clock.monotonic()
                 self.on_wait(f"this cluster is held by {first_seen}: waiting to see whether the lease is renewed")
             elif current is not None and current != first_seen:
                 raise _busy_error(current)

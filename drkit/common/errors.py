@@ -59,7 +59,8 @@ class DrkitError(Exception):
 
     def replace_message(self, message: str) -> None:
         """Change the message, also for tracebacks."""
-        self.message, self.args = message, (message,)
+        self.message = message
+        self.args = (message,)
 
     @property
     def message_with_hint(self) -> str:

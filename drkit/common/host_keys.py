@@ -136,7 +136,8 @@ def _known_hosts(ssh: VaultSsh) -> Path:
 
 def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
     """Return the error for an unknown or changed key, with fingerprints and the command to accept it."""
-    scanned, recorded = scan_host_keys(url), known_host_keys(url, ssh)
+    scanned = scan_host_keys(url)
+    recorded = known_host_keys(url, ssh)
     lines = [f"  offered now: {key.fingerprint} ({key.kind})" for key in scanned]
     lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
     problem = "has changed" if recorded else "is unknown"

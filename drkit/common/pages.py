@@ -103,7 +103,8 @@ def _link(path: str, /, **arguments: object) -> str:
 
 def _in_zone(moment: datetime, frame: PageFrame | None) -> tuple[str, str]:
     """Return a time in the viewer's zone, and in UTC unless that is the same."""
-    local, utc = moment.astimezone(frame.zone if frame else UTC), moment.astimezone(UTC)
+    local = moment.astimezone(frame.zone if frame else UTC)
+    utc = moment.astimezone(UTC)
     if not local.utcoffset():
         return f"{utc:%Y-%m-%d %H:%M} UTC", ""
     return f"{local:%Y-%m-%d %H:%M %Z}", f"{utc:%H:%M} UTC" if utc.date() == local.date() else f"{utc:%m-%d %H:%M} UTC"

@@ -166,7 +166,8 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
         _children.discard(child)
     watchdog.current_watchdog().handlers.pop(child, None)
     if start := _starts.pop(child, None):
-        program, seconds = start[0], time.monotonic() - start[1]
+        program = start[0]
+        seconds = time.monotonic() - start[1]
         _logger.info("process %d: %s exited with %s after %.2f s", child.pid, program, child.returncode, seconds)
 
 

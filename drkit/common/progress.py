@@ -109,7 +109,8 @@ class JsonLog:
     """A log with one JSON object per line."""
 
     def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
-        self._stream, self._clock = stream, clock or SystemClock()
+        self._stream = stream
+        self._clock = clock or SystemClock()
         self._lock = threading.Lock()
 
     def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
@@ -120,7 +121,8 @@ class TextLog:
     """A human-readable log in local time. Only the ``job`` field is shown."""
 
     def __init__(self, stream: IO[str] | None = None, clock: Clock | None = None) -> None:
-        self._stream, self._clock = stream, clock or SystemClock()
+        self._stream = stream
+        self._clock = clock or SystemClock()
         self._lock = threading.Lock()
 
     def emit(self, level: LogLevel, message: str, **fields: Any) -> None:
@@ -176,13 +178,15 @@ class JsonReporter:
 
 class _JsonTask:
     def __init__(self, log: Log, name: str) -> None:
-        self._log, self._name = log, name
+        self._log = log
+        self._name = name
         self._started_at = self._reported_at = time.monotonic()
         self._done = 0
         self._total: int | None = None
 
     def update(self, done: int, total: int | None = None) -> None:
-        self._done, self._total = done, total
+        self._done = done
+        self._total = total
         if time.monotonic() - self._reported_at > _LINE_EVERY_SECONDS:
             self.report(LogLevel.INFO, "running")
             self._reported_at = time.monotonic()
@@ -270,7 +274,8 @@ class PlainReporter:
 class _PlainTask:
     def __init__(self, reporter: PlainReporter, name: str) -> None:
         self.done = 0
-        self._reporter, self._name = reporter, name
+        self._reporter = reporter
+        self._name = name
         self._reported_at = time.monotonic()
 
     def update(self, done: int, total: int | None = None) -> None:
@@ -355,7 +360,8 @@ class TerminalReporter:
 class _Bar:
     def __init__(self, progress: Progress, bar: TaskID) -> None:
         self.done = 0
-        self._progress, self._bar = progress, bar
+        self._progress = progress
+        self._bar = bar
         self._started_at = time.monotonic()
 
     def update(self, done: int, total: int | None = None) -> None:
@@ -394,7 +400,8 @@ def capture_log(show: Callable[[str], None] | None) -> Iterator[None]:
 @contextmanager
 def log_duration(logger: logging.Logger, action: str) -> Iterator[None]:
     """Log the outcome and duration of a block."""
-    started, outcome = time.monotonic(), "failed after"
+    started = time.monotonic()
+    outcome = "failed after"
     try:
         yield
         outcome = "done in"

@@ -8,7 +8,9 @@ import os
 from drkit.common.system_calls import memfd_create
 
 # From seccomp.h.
-ALLOW, ERRNO, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 7
+ALLOW = 0x7FFF0000
+ERRNO = 0x00050000
+_MASKED_EQUAL = 7
 
 
 class _Comparison(ctypes.Structure):

@@ -44,7 +44,8 @@ def _ensure_private_dir(path: Path) -> Path:
 
 def is_in_memory(path: Path) -> bool:
     """Return whether a path, which need not exist, is on a file system that a reboot empties."""
-    resolved, file_system = path.resolve(), ""
+    resolved = path.resolve()
+    file_system = ""
     with suppress(OSError):
         mounts = map(str.split, os.fsdecode(Path("/proc/self/mounts").read_bytes()).splitlines())
         types = {Path(fields[1].replace("\\040", " ")): fields[2] for fields in mounts}

@@ -52,7 +52,8 @@ class PipeReader:
     """A reader for a program's output."""
 
     def __init__(self, fd: int) -> None:
-        self._fd, self._watchdog = fd, watchdog.current_watchdog()
+        self._fd = fd
+        self._watchdog = watchdog.current_watchdog()
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end."""
@@ -73,7 +74,8 @@ class ReadAhead:
         self._blocks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._free_slots = threading.Semaphore(_READ_AHEAD_BLOCKS)
         self._closed = False
-        self._block, self._offset = b"", 0
+        self._block = b""
+        self._offset = 0
         threading.Thread(target=self._fill, args=[os.dup(fd)], name="read ahead", daemon=True).start()
 
     def _fill(self, fd: int) -> None:
@@ -88,7 +90,8 @@ class ReadAhead:
         """Return up to ``size`` bytes, or none at the end. Raise ``TimeoutError`` after ``timeout`` seconds."""
         if self._offset >= len(self._block):
             try:
-                self._block, self._offset = self._blocks.get(timeout=timeout), 0
+                self._block = self._blocks.get(timeout=timeout)
+                self._offset = 0
             except queue.Empty as error:
                 raise TimeoutError from error
             self._free_slots.release()
@@ -114,7 +117,8 @@ class FilteredStream:
     def __init__(self, work: Work, finish: Callable[[], None]) -> None:
         self._read, self._write = os.pipe()
         widen_pipe(self._write)
-        self._work, self._finish = work, finish
+        self._work = work
+        self._finish = finish
         self._details: dict[str, Any] = {}
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._run, name="stream filter", daemon=True)
@@ -200,7 +204,8 @@ class TeeReader:
     """A reader that also passes everything it reads to ``write``."""
 
     def __init__(self, incoming: TarInput, write: Write) -> None:
-        self._incoming, self._write = incoming, write
+        self._incoming = incoming
+        self._write = write
         self.size = 0
 
     def read(self, size: int) -> bytes:

@@ -253,8 +253,12 @@ class TarWriter:
         }
         header = tarfile.TarInfo(entry.name)
         header.type = types[entry.kind]
-        header.size, header.mode, header.linkname = size, entry.mode, entry.target
-        header.uid, header.gid, header.mtime = entry.owner, entry.group, 0
+        header.size = size
+        header.mode = entry.mode
+        header.linkname = entry.target
+        header.uid = entry.owner
+        header.gid = entry.group
+        header.mtime = 0
         self.write(header.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape"))
 
     def end(self, size: int) -> None:

@@ -31,7 +31,9 @@ def require_banner(check: HealthUrl, address: str, seconds: float) -> None:
         WrongBanner: other text has arrived.
         OSError: nothing has arrived. A load balancer accepts connections even if it has no target.
     """
-    parts, deadline, received = urlsplit(check.url), time.monotonic() + seconds, b""
+    parts = urlsplit(check.url)
+    deadline = time.monotonic() + seconds
+    received = b""
     with ExitStack() as stack:
         connection = stack.enter_context(socket.create_connection((address, parts.port or 0), timeout=seconds))
         if check.proxy_protocol:

@@ -64,9 +64,12 @@ def wrap_line(line: str, width: int, indent: int) -> list[str]:
         line = re.sub(rf"(?<![^\s(]){re.escape(home)}/", "~/", line)
     if len(line) <= width:
         return [line.rstrip()]
-    lines, end = [""], 0
+    lines = [""]
+    end = 0
     for match in _UNBREAKABLE.finditer(line):
-        gap, piece, end = line[end : match.start()], match[0].rstrip(), match.end()
+        gap = line[end : match.start()]
+        piece = match[0].rstrip()
+        end = match.end()
         if not lines[-1] or len(lines[-1] + gap + piece) <= width:
             lines[-1] += gap + piece
         else:

@@ -73,7 +73,8 @@ class TimeAxis:
         step = next((size for size in _TICK_STEPS if size * self._scale >= _TICK_WIDTH), _TICK_STEPS[-1])
         result: list[tuple[float, float]] = []
         for start, length, offset in self._segments:
-            first, last = math.ceil(start / step), math.floor((start + length) / step)
+            first = math.ceil(start / step)
+            last = math.floor((start + length) / step)
             for moment in (number * step for number in range(first, last + 1)):
                 position = offset + (moment - start) * self._scale
                 if not result or position - result[-1][0] >= _TICK_WIDTH:

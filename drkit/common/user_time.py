@@ -40,7 +40,8 @@ def _parse(text: str, now: datetime, zone: tzinfo | None) -> datetime:
             now -= timedelta(**{_UNITS[unit]: 1 if number.startswith("a") else float(number)})
         return now
     zone = UTC if " utc" in words else zone
-    clock, day = _TIME_OF_DAY.search(words), _TIME_OF_DAY.sub("", words.replace(" utc", ""), count=1).strip()
+    clock = _TIME_OF_DAY.search(words)
+    day = _TIME_OF_DAY.sub("", words.replace(" utc", ""), count=1).strip()
     if clock and day in _DAYS_AGO:
         hour, minute, second = map(int, clock.groups("0"))
         date = now.astimezone(zone).date() - timedelta(days=_DAYS_AGO[day])

@@ -12,7 +12,8 @@ from drkit.common.errors import DrkitError
 
 T = TypeVar("T")
 C = TypeVar("C", bound=Sized)
-_FIRST_INTERVAL, _MAX_INTERVAL = 0.1, 5.0
+_FIRST_INTERVAL = 0.1
+_MAX_INTERVAL = 5.0
 
 _logger = logging.getLogger(__name__)
 
@@ -75,10 +76,13 @@ def poll_with_backoff(read_pending: Callable[[], C], *, seconds: float, items: i
     Args:
         items: how many are pending at first. If given, ``seconds`` start again whenever that number changes.
     """
-    deadline, interval = time.monotonic() + seconds, _FIRST_INTERVAL
+    deadline = time.monotonic() + seconds
+    interval = _FIRST_INTERVAL
     while pending := read_pending():
         if items is not None and items != len(pending):
-            deadline, interval, items = time.monotonic() + seconds, _FIRST_INTERVAL, len(pending)
+            deadline = time.monotonic() + seconds
+            interval = _FIRST_INTERVAL
+            items = len(pending)
         elif time.monotonic() >= deadline:
             break
         process.pause(min(interval, max(deadline - time.monotonic(), _FIRST_INTERVAL)))

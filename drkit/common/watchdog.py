@@ -40,7 +40,8 @@ class Watchdog:
         self.gauges: set[Callable[[], bool]] = set()
         """Functions that tell whether the work has advanced since their last call."""
         self.is_canceled = self.is_abandoned = False
-        self._progress_at, self._bytes = time.monotonic(), 0
+        self._progress_at = time.monotonic()
+        self._bytes = 0
 
     def run(self, work: Callable[[], T]) -> T:
         """Return the result of ``work``. Raise its error, or ``Stalled``."""
@@ -90,7 +91,8 @@ class Watchdog:
     def note_progress(self, size: int = _PROGRESS_BYTES) -> None:
         self._bytes += size
         if self._bytes >= _PROGRESS_BYTES:
-            self._progress_at, self._bytes = time.monotonic(), 0
+            self._progress_at = time.monotonic()
+            self._bytes = 0
 
     def require_progress(self) -> None:
         """Raise ``Stalled`` if the deadline has passed, or the work was canceled."""
@@ -143,7 +145,8 @@ def raise_if_canceled() -> None:
 @contextmanager
 def on_cancel(handler: Callable[[], object]) -> Iterator[None]:
     """Call ``handler`` if this thread's work is canceled during the block."""
-    handlers, token = current_watchdog().handlers, object()
+    handlers = current_watchdog().handlers
+    token = object()
     handlers[token] = handler
     try:
         yield
@@ -154,11 +157,13 @@ def on_cancel(handler: Callable[[], object]) -> Iterator[None]:
 @contextmanager
 def measured_by(gauge: Callable[[], object]) -> Iterator[None]:
     """Count a change of the gauge as progress during the block. It is read only when the deadline has passed."""
-    watchdog, last = current_watchdog(), gauge()
+    watchdog = current_watchdog()
+    last = gauge()
 
     def has_advanced() -> bool:
         nonlocal last
-        before, last = last, gauge()
+        before = last
+        last = gauge()
         return last != before
 
     watchdog.gauges.add(has_advanced)

@@ -110,7 +110,8 @@ def _parse(path: Path, text: str, kind: DocumentType) -> CommentedMap:
         ) from None
     except ReaderError as error:
         before = text[: error.position]
-        line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
+        line = before.count("\n") + 1
+        column = len(before) - before.rfind("\n")
         raise ConfigurationError(
             f"{path}:{line}:{column}: control character U+{ord(text[error.position]):04X}; expected printable text"
         ) from None
@@ -198,7 +199,8 @@ def _as_expectation(message: str) -> str:
 def _position(document: CommentedMap, location: list[Any], tags: Collection[str]) -> tuple[int, int, str]:
     """Return the 1-based line and column of the deepest part of ``location`` in the file, and its dotted name."""
     node: Any = document
-    line, column = 0, 0
+    line = 0
+    column = 0
     names: list[str] = []
     for depth, part in enumerate(location, 1):
         is_collection = isinstance(node, CommentedMap) and isinstance(node.get(part), CommentedMap | CommentedSeq)

@@ -22,7 +22,8 @@ from drkit.drill.verdict import LOST, Verdict
 from drkit.vault.points.archive_names import slug
 
 _MIN_MARGIN_SECONDS = 5.0
-_MIN_MARGIN, _MAX_MARGIN = 0.25, 0.5
+_MIN_MARGIN = 0.25
+_MAX_MARGIN = 0.5
 """As shares of the longest outage. An outage that has doubled is always beyond the margin, unless it is very short."""
 _RUNS_FOR_A_SPREAD = 3
 
@@ -78,7 +79,8 @@ def baseline_file(cluster: str) -> StateFile[DrillBaseline]:
 
 def with_windows(drill: Drill, paths: Mapping[str, RequestPath], config: Config, policy: GoalPolicy) -> Drill:
     """Return the drill with this cluster's windows. Expected events are goals too: an outage shows their absence."""
-    baseline, name = baseline_file(config.cluster.name).read(), drill_name(drill.scenario, drill.database)
+    baseline = baseline_file(config.cluster.name).read()
+    name = drill_name(drill.scenario, drill.database)
     by_hand = {str(kind): seconds for kind, seconds in config.drills.windows.get(drill.scenario, {}).items()}
     is_accepted = any(entry.drill == name for entry in baseline.outages)
     uses_goals = policy is GoalPolicy.ALWAYS or (policy is GoalPolicy.WITHOUT_BASELINE and not is_accepted)
@@ -121,7 +123,8 @@ def accept_baseline(cluster: str, scenarios: Sequence[str], runs: int) -> DrillB
             " it must be valid, lose no write and leave the cluster healthy",
             f"drkit drill run {' '.join(missing) or '--suite nightly'}",
         )
-    file, replaced = baseline_file(cluster), {verdict.name for verdict in verdicts}
+    file = baseline_file(cluster)
+    replaced = {verdict.name for verdict in verdicts}
     others = [entry for entry in file.read().outages if entry.drill not in replaced]
     baseline = file.read().replace(outages=(*others, *_collect_outages(verdicts)))
     file.write(baseline)

@@ -116,7 +116,9 @@ class HealthBaseline:
     """
 
     def __init__(self, api: KubeApi, clock: Clock, targets: Callable[[], Iterable[TargetHealth]] | None = None) -> None:
-        self._api, self._clock, self._targets = api, clock, targets
+        self._api = api
+        self._clock = clock
+        self._targets = targets
         self._expected = ClusterView()
         self._before: tuple[Finding, ...] = ()
 

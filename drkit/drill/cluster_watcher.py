@@ -191,7 +191,9 @@ class ApiServerPool:
             server.last_error = message
             if not healthy or self.stopped.is_set():
                 return
-            was_responsive, server.responsive, server.last_response = server.responsive, True, time.monotonic()
+            was_responsive = server.responsive
+            server.responsive = True
+            server.last_response = time.monotonic()
             self._changed.notify_all()
         if was_responsive is False:
             self._writer.write([ClusterChange(API_RESTORED, server.api.server)])
@@ -228,7 +230,10 @@ class KindWatcher:
     """
 
     def __init__(self, kind: str, servers: ApiServerPool, writer: ChangeWriter, synced: threading.Event) -> None:
-        self._kind, self._servers, self._writer, self._synced = kind, servers, writer, synced
+        self._kind = kind
+        self._servers = servers
+        self._writer = writer
+        self._synced = synced
         self._view_type = WATCHED_KINDS[kind]
         self._path = self._view_type.resource.path
         self._views: object_changes.Views = {}
@@ -240,7 +245,8 @@ class KindWatcher:
         avoided: WatchedServer | None = None
         polling = False
         while (server := self._servers.choose(avoided)) is not None:
-            avoided, pause = server, POLL_SECONDS if polling else _RETRY_SECONDS
+            avoided = server
+            pause = POLL_SECONDS if polling else _RETRY_SECONDS
             try:
                 if polling:
                     self._poll(server)
@@ -254,7 +260,8 @@ class KindWatcher:
                     self._synced.set()  # the cluster has no such kind
                     return
                 self._writer.report_error(self._kind, error.message)
-                polling, pause = polling or error.status in _WATCH_REFUSED_STATUSES, _REFUSED_RETRY_SECONDS
+                polling = polling or error.status in _WATCH_REFUSED_STATUSES
+                pause = _REFUSED_RETRY_SECONDS
             except KubeUnreachable:
                 pass  # the server pool reports lost servers
             except DrkitError as error:
@@ -298,12 +305,14 @@ class KindWatcher:
         now = time.monotonic()
         if self._synced.is_set():
             self._writer.write(diff_views(self._views, listed), now - self._known_until)
-        self._views, self._known_until = listed, now if as_of is None else as_of
+        self._views = listed
+        self._known_until = now if as_of is None else as_of
         self._synced.set()
 
     def _apply_change(self, after: object_changes.Views) -> None:
         self._writer.write(diff_views(self._views, after))
-        self._views, self._known_until = after, time.monotonic()
+        self._views = after
+        self._known_until = time.monotonic()
 
 
 def poll_load_balancer(
@@ -317,7 +326,8 @@ def poll_load_balancer(
 
     ``synced`` is set after the first successful ``fetch``.
     """
-    known_until, previous = 0.0, object_changes.Views()
+    known_until = 0.0
+    previous = object_changes.Views()
     while not stopped.is_set():
         now = time.monotonic()
         try:
@@ -332,7 +342,8 @@ def poll_load_balancer(
             if synced.is_set():
                 writer.write(diff_views(previous, current), time.monotonic() - known_until)
             writer.clear_error(_BALANCER)
-            previous, known_until = current, now
+            previous = current
+            known_until = now
             synced.set()
         stopped.wait(max(0.0, interval - (time.monotonic() - now)))
 
@@ -341,7 +352,8 @@ class TrackedWatch:
     """An open watch, which is aborted when its server is lost."""
 
     def __init__(self, server: WatchedServer, watch: Watch) -> None:
-        self._server, self._watch = server, watch
+        self._server = server
+        self._watch = watch
         self._last_response: float | None = None
 
     def abort(self) -> None:

@@ -26,7 +26,9 @@ from drkit.drill.report.trend import Trend, build_trend
 from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.drill.verdict import OUTCOMES, DrillFiles, Verdict
 
-RECORD_SUFFIX, VERDICT_SUFFIX, SUITE_SUFFIX = ".jsonl", ".verdict.json", ".suite.json"
+RECORD_SUFFIX = ".jsonl"
+VERDICT_SUFFIX = ".verdict.json"
+SUITE_SUFFIX = ".suite.json"
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")
 _RECORD_HINT = "pass the JSON Lines file whose path `drkit drill run` printed, with the same version of drkit"
 _LOCK_TIMEOUT = 60.0

@@ -83,7 +83,8 @@ class FaultInjector:
     ) -> None:
         self._injections = tuple(injections)
         self._faults = tuple(faults)
-        self._recorder, self._node_problems = recorder, node_problems
+        self._recorder = recorder
+        self._node_problems = node_problems
         self._sent = [threading.Event() for _ in injections]
         self._reverted = [threading.Event() for _ in injections]
         self._end_times = [float("inf")] * len(self._injections)
@@ -145,7 +146,8 @@ class FaultInjector:
                 self._revert(number, fault)
 
     def _run_fault(self, number: int) -> None:
-        injection, fault = self._injections[number], self._faults[number]
+        injection = self._injections[number]
+        fault = self._faults[number]
         try:
             self._inject(number, injection, fault)
         except DrkitError as error:
@@ -221,7 +223,8 @@ class FaultInjector:
 
     def _confirm(self, number: int, fault: Fault) -> bool:
         """Poll for the effect. The timeout starts after the injection, which is slow for a drain."""
-        started, reason = time.monotonic(), ""
+        started = time.monotonic()
+        reason = ""
 
         def observe() -> str:
             nonlocal reason

@@ -50,7 +50,9 @@ _PORTS = {"http": 80, "https": 443}
 
 _REQUIRED_SUCCESSES = 8
 """One success is not enough: the Service may have picked a pod on the tunnel's own node."""
-_CHECK_TIMEOUT, _RESPONSE_TIMEOUT, _PAUSE_SECONDS = 10.0, 3.0, 0.2
+_CHECK_TIMEOUT = 10.0
+_RESPONSE_TIMEOUT = 3.0
+_PAUSE_SECONDS = 0.2
 
 
 @dataclass(frozen=True)
@@ -177,7 +179,8 @@ def _http_address(options: Mapping[str, str], ingress_address: str) -> ProbeAddr
 def _sql_connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> SqlRequest:
     via = context.affected_nodes if probe.options["via"] == VIA_AFFECTED else context.unaffected_nodes
     address = _tunnel_to(probe.options["address"], via, tunnels)
-    database, password = probe.options["database"], context.passwords[probe.cluster]
+    database = probe.options["database"]
+    password = context.passwords[probe.cluster]
     # Inside the cluster, PgBouncer and PostgreSQL use no TLS or certificates for internal names.
     dsn = f"host={address.host} port={address.port} dbname={database} user={ROLE} password={password} sslmode=prefer"
     return SqlRequest(dsn, context.run, address)
@@ -187,7 +190,8 @@ def _api_connection(options: Mapping[str, str], context: ProbeContext, tunnels: 
     """Connect directly if the server is reachable, otherwise through a node."""
     server = options["server"]
     parts = urlsplit(server)
-    host, port = parts.hostname or "", parts.port or _PORTS[parts.scheme]
+    host = parts.hostname or ""
+    port = parts.port or _PORTS[parts.scheme]
     if options.get("via") == VIA_AFFECTED:
         return KubeApiRequest(
             replace(context.access, server=server), _tunnel_to(f"{host}:{port}", context.affected_nodes, tunnels)

@@ -70,7 +70,8 @@ def diff_views(before: Mapping[str, WatchedView], after: Mapping[str, WatchedVie
     result: list[ClusterChange] = []
     services: set[Ref] = set()
     for name in sorted(before.keys() | after.keys()):
-        old, new = before.get(name), after.get(name)
+        old = before.get(name)
+        new = after.get(name)
         if old is new or old == new:
             continue
         # Endpoints move between slices, so all slices of a Service are compared together.
@@ -116,7 +117,8 @@ def _diff_node(old: NodeView | None, new: NodeView) -> Iterator[ClusterChange]:
             str(new.ref),
             timestamp=new.condition("Ready").last_transition_time,
         )
-    before, after = _taints(old) if old else {}, _taints(new)
+    before = _taints(old) if old else {}
+    after = _taints(new)
     for taint in sorted(after.keys() - before.keys()):
         yield ClusterChange(record.NODE_TAINTED, str(new.ref), {"taint": taint}, after[taint])
     for taint in sorted(before.keys() - after.keys()):

@@ -115,7 +115,10 @@ def run_phases(path: Path, begin: BeginEntry, components: DrillComponents, repor
 
 class _PhaseRunner:
     def __init__(self, recorder: Recorder, drill: Drill, components: DrillComponents, reporter: Reporter) -> None:
-        self._recorder, self._drill, self._components, self._reporter = recorder, drill, components, reporter
+        self._recorder = recorder
+        self._drill = drill
+        self._components = components
+        self._reporter = reporter
         series = [(probe.name, session) for probe in drill.probes for session in {False, probe.session}]
         self.revert_failures = ""
         self._follower = RecordFollower(recorder.path, series)

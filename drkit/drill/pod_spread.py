@@ -51,9 +51,11 @@ def restore_spread(api: KubeApi, before: Spread, *, seconds: float = _SPREAD_SEC
 
     def evict_next() -> tuple[bool, list[Finding]]:
         cluster = ClusterView().read(api, [NodeView, DeploymentView, PodView])
-        is_done, findings = True, []
+        is_done = True
+        findings = []
         for workload, pods in _movable(cluster):
-            name, nodes = workload.subject, before.get(workload.subject, ())
+            name = workload.subject
+            nodes = before.get(workload.subject, ())
             is_ready = len(pods) == workload.replicas and all(pod.ready for pod in pods)
             if evictions[name] and not is_ready:
                 is_done = False
@@ -81,7 +83,8 @@ def _surplus_pod(pods: Sequence[PodView], before: Sequence[str]) -> PodView | No
     """Return a pod of the fullest node if the spread is worse than before. An autoscaler may have changed the count."""
     if not pods or not before:
         return None
-    now, then = Counter(pod.node for pod in pods), Counter(before)
+    now = Counter(pod.node for pod in pods)
+    then = Counter(before)
     fullest = max(pods, key=lambda pod: now[pod.node])
     limit = math.ceil(max(then.values()) * len(pods) / len(before))
     return fullest if now[fullest.node] > limit or len(now) < min(len(then), len(pods)) else None

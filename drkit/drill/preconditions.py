@@ -40,7 +40,8 @@ _MAX_LISTED = 3
 
 _MAX_LAG_BYTES = 16 * 1024 * 1024
 """One WAL segment."""
-_CATCH_UP_SECONDS, _POLL_SECONDS = 20.0, 1.0
+_CATCH_UP_SECONDS = 20.0
+_POLL_SECONDS = 1.0
 _STREAMING_QUERY = f"""select application_name from pg_catalog.pg_stat_replication
  where state = 'streaming' and pg_catalog.pg_wal_lsn_diff(
  case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_receive_lsn()

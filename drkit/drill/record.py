@@ -19,8 +19,11 @@ from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp
 from drkit.drill.resolved_scenario import Drill, RequestPath
 
-OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
-SKIPPED, SESSION_BUSY = "skipped", "session busy"
+OK = "ok"
+FAILED = "failed"
+UNKNOWN = "unknown"
+SKIPPED = "skipped"
+SESSION_BUSY = "session busy"
 TUNNEL = "tunnel"
 """The error of a request that failed because its tunnel was down."""
 _OMIT_IF_UNSET = Field(exclude_if=lambda value: value is None or value is False or value == "")
@@ -127,9 +130,13 @@ class FaultPhase(RecordEntry):
     message: str = ""
 
 
-ARMED, SENT, ACKNOWLEDGED = "armed", "sent", "acknowledged"
-CONFIRMED, UNCONFIRMED = "confirmed", "unconfirmed"
-REVERTING, REVERTED = "reverting", "reverted"
+ARMED = "armed"
+SENT = "sent"
+ACKNOWLEDGED = "acknowledged"
+CONFIRMED = "confirmed"
+UNCONFIRMED = "unconfirmed"
+REVERTING = "reverting"
+REVERTED = "reverted"
 NOTHING_TO_REVERT = "nothing was left"
 """The message of a revert that found no active fault. The judge compares against it."""
 
@@ -152,13 +159,21 @@ class ClusterEvent(RecordEntry):
     timestamp: PreciseTimestamp | None = None
 
 
-NODE_READY, NODE_NOT_READY, NODE_TAINTED = "node-ready", "node-not-ready", "node-tainted"
+NODE_READY = "node-ready"
+NODE_NOT_READY = "node-not-ready"
+NODE_TAINTED = "node-tainted"
 NODE_UNTAINTED = "node-untainted"
-POD_CREATED, POD_READY, POD_NOT_READY, POD_DELETED = "pod-created", "pod-ready", "pod-not-ready", "pod-deleted"
-POD_SCHEDULED, POD_REMOVED = "pod-scheduled", "pod-removed"
+POD_CREATED = "pod-created"
+POD_READY = "pod-ready"
+POD_NOT_READY = "pod-not-ready"
+POD_DELETED = "pod-deleted"
+POD_SCHEDULED = "pod-scheduled"
+POD_REMOVED = "pod-removed"
 """``pod-deleted`` is the deletion request. On a dead node, ``pod-removed`` follows much later."""
-ENDPOINT_ADDED, ENDPOINT_REMOVED = "endpoint-added", "endpoint-removed"
-FAILING_OVER, NEW_PRIMARY = "failing-over", "promoted"
+ENDPOINT_ADDED = "endpoint-added"
+ENDPOINT_REMOVED = "endpoint-removed"
+FAILING_OVER = "failing-over"
+NEW_PRIMARY = "promoted"
 """The start and the end of a PostgreSQL failover."""
 LEASE_ACQUIRED = "lease-acquired"
 """The primary acquired its cluster's Lease. It is read after the drill, so only the last acquisition is known."""
@@ -168,10 +183,13 @@ CLUSTER_PHASE = "cluster-phase"
 """A PostgreSQL cluster entered the phase given in ``details``."""
 WAIT_ENDED = "wait-ended"
 """Sessions of a PostgreSQL cluster waited. ``details`` has the ``instance``, the wait ``event`` and the ``seconds``."""
-PROBES, APPLICATIONS = "probes", "applications"
+PROBES = "probes"
+APPLICATIONS = "applications"
 """The values of ``clients`` in ``details``."""
-TARGET_HEALTHY, TARGET_UNHEALTHY = "target-healthy", "target-unhealthy"
-API_LOST, API_RESTORED = "api-lost", "api-restored"
+TARGET_HEALTHY = "target-healthy"
+TARGET_UNHEALTHY = "target-unhealthy"
+API_LOST = "api-lost"
+API_RESTORED = "api-restored"
 """The watcher lost or regained the API. Changes in between are observed late."""
 BACKUP_ENDED = "backup-ended"
 """The concurrent backup finished. ``details`` has its exit ``status`` and, in ``message``, the point's id."""
@@ -192,7 +210,8 @@ class SteadyStateCheck(RecordEntry):
     message: str = ""
 
 
-BEFORE, AFTER = "before", "after"
+BEFORE = "before"
+AFTER = "after"
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +276,9 @@ class EndEntry(RecordEntry):
     message: str = ""
 
 
-DONE, INTERRUPTED, BROKEN = "done", "interrupted", "failed"
+DONE = "done"
+INTERRUPTED = "interrupted"
+BROKEN = "failed"
 
 AnyRecordEntry = Annotated[
     BeginEntry
@@ -294,7 +315,8 @@ class Recorder:
     """
 
     def __init__(self, path: Path, start: float) -> None:
-        self.path, self.start = path, start
+        self.path = path
+        self.start = start
         self._journal = record_journal(path)
         self.write()  # the first write builds the serializer, which would delay a request
 

@@ -23,16 +23,27 @@ from drkit.common.values import Ref
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.resolved_scenario import DNS, NOTHING_LOST, PROMOTED, SQL_KINDS, VIA_AFFECTED, Drill, Injection
 
-NOT_ALLOWED, IMPOSSIBLE, BUSY, RESTORING = "not-allowed", "impossible", "busy", "restoring"
-UNHEALTHY, QUORUM, SEVERAL_NODES = "unhealthy", "quorum", "several-nodes"
-BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE = "backup-age", "hours", "no-watchdog", "other-machine"
-PROBE_ROUTE, BUDGET, ASYNCHRONOUS = "probe-route", "disruption-budget", "asynchronous"
+NOT_ALLOWED = "not-allowed"
+IMPOSSIBLE = "impossible"
+BUSY = "busy"
+RESTORING = "restoring"
+UNHEALTHY = "unhealthy"
+QUORUM = "quorum"
+SEVERAL_NODES = "several-nodes"
+BACKUP_AGE = "backup-age"
+HOURS = "hours"
+NO_WATCHDOG = "no-watchdog"
+OTHER_MACHINE = "other-machine"
+PROBE_ROUTE = "probe-route"
+BUDGET = "disruption-budget"
+ASYNCHRONOUS = "asynchronous"
 NOT_REDUNDANT = "not-redundant"
 FORCEABLE = (RESTORING, UNHEALTHY, NOT_REDUNDANT, QUORUM, SEVERAL_NODES, BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE)
 NOT_FORCEABLE = (NOT_ALLOWED, IMPOSSIBLE, BUSY, PROBE_ROUTE)
 ALL = "all"
 """Stands for all of ``FORCEABLE``."""
-DRAIN, DELETE_POD = "drain", "delete-pod"
+DRAIN = "drain"
+DELETE_POD = "delete-pod"
 _ETCD_SAFE_FAULTS = frozenset({DELETE_POD, DRAIN, "cordon", "detach", "block-client", "isolate-from-api"})
 TUNNELED_KINDS = SQL_KINDS | {DNS}
 """The probe kinds whose endpoints are internal to the cluster."""

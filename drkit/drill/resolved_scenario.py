@@ -10,10 +10,14 @@ from typing import Any, Final
 
 from drkit.common.values import Ref, Value
 
-HTTP, TCP, DNS = "http", "tcp", "dns"
-SQL_READ, SQL_WRITE = "sql-read", "sql-write"
+HTTP = "http"
+TCP = "tcp"
+DNS = "dns"
+SQL_READ = "sql-read"
+SQL_WRITE = "sql-write"
 SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
-KUBE_API, CONTROL = "kube-api", "control"
+KUBE_API = "kube-api"
+CONTROL = "control"
 VIA_AFFECTED = "affected"
 """The ``via`` option of probes that tunnel through an affected node."""
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
@@ -21,8 +25,11 @@ PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 
 KIND_NAMES = {HTTP: "pages", SQL_WRITE: "writes", SQL_READ: "reads", KUBE_API: "api", DNS: "dns", TCP: "tcp"}
 """What verdicts and ``drills.windows`` call each kind."""
-PROMOTED, RESCHEDULED = "promoted", "rescheduled"
-NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT = "no acknowledged write lost", "one primary", "patches kept"
+PROMOTED = "promoted"
+RESCHEDULED = "rescheduled"
+NOTHING_LOST = "no acknowledged write lost"
+ONE_PRIMARY = "one primary"
+PATCHES_KEPT = "patches kept"
 
 
 NO_FAILOVER = "no failover or eviction"
@@ -32,7 +39,9 @@ BACKUP = "backup"
 API_SERVICE: Final = Ref("default", "kubernetes")
 
 
-REDUNDANT, SINGLE_POD, SINGLE_POD_LOST = "redundant", "single pod", "single pod lost"
+REDUNDANT = "redundant"
+SINGLE_POD = "single pod"
+SINGLE_POD_LOST = "single pod lost"
 """Whether a probe's requests depend on a workload with one pod, and whether the drill takes that pod down."""
 
 

@@ -36,7 +36,8 @@ from drkit.drill.side_effects import drop_probe_databases, record_side_effects, 
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
 
-_DISPOSABLE_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0
+_DISPOSABLE_POLL_SECONDS = 2.0
+_PROVIDER_POLL_SECONDS = 10.0
 """Intervals for polling the load balancer. Hetzner allows 3600 requests per hour."""
 _LEDGER_SECONDS = 60.0
 """How long replicas may take to catch up once the cluster is healthy."""

@@ -97,7 +97,8 @@ def preview_suite(request: DrillRequest, reporter: Reporter) -> SuitePreview:
         PreflightFailed: the only scenario does not apply.
     """
     cluster, scenarios = _open(request, reporter)
-    previews, not_run = [], []
+    previews = []
+    not_run = []
     tasks = _list_tasks(cluster, scenarios, request)
     for task in tasks:
         try:
@@ -151,7 +152,8 @@ def _list_tasks(cluster: DrillCluster, scenarios: Scenarios, request: DrillReque
 def _run_in_order(
     cluster: DrillCluster, tasks: Sequence[DrillTask], lease: HeldLease, reporter: Reporter
 ) -> tuple[tuple[Verdict, ...], tuple[SkippedScenario, ...]]:
-    verdicts, not_run = [], []
+    verdicts = []
+    not_run = []
     needs_cooldown = needs_cleanup = False
     cooldown = cluster.config.drills.cooldown
     for task in tasks:
@@ -160,7 +162,8 @@ def _run_in_order(
                 process.pause(cooldown)
         try:
             if needs_cleanup:
-                cluster, needs_cleanup = require_clean(cluster, reporter), False
+                cluster = require_clean(cluster, reporter)
+                needs_cleanup = False
             verdicts.append(run_drill(cluster, task, lease, reporter))
         except DrkitError as error:
             if isinstance(error, Interrupted):

@@ -82,7 +82,8 @@ def load_scenarios(entries: Iterable[ScenarioFile]) -> tuple[tuple[ScenarioFile,
     Raises:
         ConfigurationError: lists the errors of all files.
     """
-    scenarios, errors = [], []
+    scenarios = []
+    errors = []
     for entry in entries:
         try:
             scenarios.append((entry, load_scenario(entry.file)))

@@ -51,8 +51,11 @@ _SIZE_SCHEMA = {
     ]
 }
 
-NODE, POD = "node", "pod"
-PEERS, SERVERS, EACH_SERVER = "peers", "servers", "each_server"
+NODE = "node"
+POD = "pod"
+PEERS = "peers"
+SERVERS = "servers"
+EACH_SERVER = "each_server"
 
 MAX_PROBES = 20
 MAX_FAULTS = 10
@@ -267,7 +270,8 @@ class TcpProbeSpec(ProbeSpec):
     @classmethod
     def of_health(cls, check: HealthUrl) -> Self:
         """Return the probe for a ``tcp://`` or ``tls://`` entry under ``health:``."""
-        parts, options = urlsplit(check.url), check.model_dump(exclude={"url"})
+        parts = urlsplit(check.url)
+        options = check.model_dump(exclude={"url"})
         return cls(kind="tcp", address=parts.netloc, tls=parts.hostname if parts.scheme == "tls" else None, **options)
 
 

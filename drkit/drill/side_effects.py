@@ -29,7 +29,8 @@ def record_side_effects(cluster: DrillCluster, spread: Spread, databases: list[R
 
 def drop_probe_databases(cluster: DrillCluster) -> list[Finding]:
     """Drop the recorded databases and their role, and return the failures."""
-    file, failures = _file(cluster), {}
+    file = _file(cluster)
+    failures = {}
     for database in file.read().databases:
         try:
             if PostgresView.read(cluster.kube, database):
@@ -42,7 +43,8 @@ def drop_probe_databases(cluster: DrillCluster) -> list[Finding]:
 
 def revert_side_effects(cluster: DrillCluster) -> list[Finding]:
     """Drop the probes' databases and spread the pods as before. Return what is left."""
-    file, findings = _file(cluster), drop_probe_databases(cluster)
+    file = _file(cluster)
+    findings = drop_probe_databases(cluster)
     try:
         findings += restore_spread(cluster.kube, file.read().spread)
     except DrkitError as error:

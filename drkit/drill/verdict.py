@@ -15,7 +15,10 @@ from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill.record import PatchSurvival
 from drkit.drill.resolved_scenario import REDUNDANT, drill_name
 
-PASSED, EXCEEDED, LOST, INVALID = "passed", "exceeded", "lost", "invalid"
+PASSED = "passed"
+EXCEEDED = "exceeded"
+LOST = "lost"
+INVALID = "invalid"
 OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
 EXIT_CODES = {PASSED: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}

@@ -60,7 +60,10 @@ def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[Ref,
 
 class _WaitEventSampler:
     def __init__(self, recorder: record.Recorder, cluster: Ref, server: PodClient, stop: threading.Event) -> None:
-        self._writer, self._cluster, self._server, self._stop = ChangeWriter(recorder), cluster, server, stop
+        self._writer = ChangeWriter(recorder)
+        self._cluster = cluster
+        self._server = server
+        self._stop = stop
         self._started: dict[tuple[str, str], float] = {}
         self._sampled = False
 
@@ -81,18 +84,22 @@ class _WaitEventSampler:
             self._stop.wait(_RETRY_SECONDS)
 
     def _lines(self, fd: int) -> Iterator[bytes]:
-        poller, rest, last_data = select.poll(), b"", time.monotonic()
+        poller = select.poll()
+        rest = b""
+        last_data = time.monotonic()
         poller.register(fd, select.POLLIN)
         while not self._stop.is_set() and time.monotonic() - last_data < _SILENCE_SECONDS:
             if poller.poll(_POLL_SECONDS * 1000):
-                block, last_data = os.read(fd, _MAX_SAMPLE_BYTES), time.monotonic()
+                block = os.read(fd, _MAX_SAMPLE_BYTES)
+                last_data = time.monotonic()
                 if not block or len(rest) > _MAX_SAMPLE_BYTES:
                     return
                 *lines, rest = (rest + block).split(b"\n")
                 yield from lines
 
     def _update(self, sample: object) -> None:
-        now, current = time.monotonic(), {}
+        now = time.monotonic()
+        current = {}
         for row in fields.items(sample):
             key = fields.text(row, "clients"), fields.text(row, "event")
             current[key] = self._started.get(key, now - (fields.number(row, "seconds") or 0))

@@ -48,9 +48,11 @@ def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]
 
 def hetzner_token(config: Config, name: str) -> str:
     """Return the API token of the target ``name``; raise ``ConfigurationError`` if it is missing."""
-    token, section = config.targets[name].token, f"targets.{name}.token"
+    token = config.targets[name].token
+    section = f"targets.{name}.token"
     if token is None:
-        token, section = config.cluster.token, "cluster.token"
+        token = config.cluster.token
+        section = "cluster.token"
     if token is None:
         raise ConfigurationError(
             f"targets.{name}.token: expected the API token of a Hetzner project, for reading and writing",

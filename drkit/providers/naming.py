@@ -94,7 +94,8 @@ def expired_restore_ids(label_sets: Iterable[Mapping[str, str]], now: datetime) 
     """Return the ids of the rehearsals whose resources have all expired, given each resource's labels."""
     ends: dict[str, float] = {}
     for labels in label_sets:
-        restore, expiry = labels.get(CREATED_BY), labels.get(EXPIRES, "")
+        restore = labels.get(CREATED_BY)
+        expiry = labels.get(EXPIRES, "")
         if restore:
             end = int(expiry) if expiry.isascii() and expiry.isdigit() else math.inf
             ends[restore] = max(end, ends.get(restore, 0.0))

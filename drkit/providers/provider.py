@@ -16,13 +16,21 @@ if TYPE_CHECKING:
     from hcloud.networks import NetworkRoute, NetworkSubnet
 
 
-CREATED, ADOPTED, REMOVED, REVERTED, RETAINED = "created", "adopted", "removed", "reverted", "retained"
-HEALTHY, UNHEALTHY, UNKNOWN = "healthy", "unhealthy", "unknown"
+CREATED = "created"
+ADOPTED = "adopted"
+REMOVED = "removed"
+REVERTED = "reverted"
+RETAINED = "retained"
+HEALTHY = "healthy"
+UNHEALTHY = "unhealthy"
+UNKNOWN = "unknown"
 SSH_PORT = 22
 
 
 _RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-SERVER, AGENT, ETCD = "server", "agent", "etcd"
+SERVER = "server"
+AGENT = "agent"
+ETCD = "etcd"
 
 
 @dataclass(frozen=True)

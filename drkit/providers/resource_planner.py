@@ -49,10 +49,8 @@ def parse_network(raw: Raw) -> DesiredNetwork:
     """Convert an API document into a desired network."""
     from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
 
-    subnets, routes = (
-        map(NetworkSubnet.from_dict, raw.get("subnets", ())),
-        map(NetworkRoute.from_dict, raw.get("routes", ())),
-    )
+    subnets = map(NetworkSubnet.from_dict, raw.get("subnets", ()))
+    routes = map(NetworkRoute.from_dict, raw.get("routes", ()))
     return describe_network(raw["name"], raw["ip_range"], list(subnets), list(routes))
 
 
@@ -180,7 +178,10 @@ class _ResourcePlanner:
         self, topology: Raw, target: Target, restore_id: str, section: str, replaced_nodes: Raw, *, replace: bool
     ) -> None:
         self._replaced_nodes = replaced_nodes
-        self._target, self._restore_id, self._section, self._replace = target, restore_id, section, replace
+        self._target = target
+        self._restore_id = restore_id
+        self._section = section
+        self._replace = replace
         self._provider = target.provider or "hetzner"
         # Hetzner's networks, server types and load balancers do not apply to other providers.
         self._recorded: Mapping[str, Sequence[Raw]] = (
@@ -291,14 +292,16 @@ class _ResourcePlanner:
         name = self._replaced_nodes.get(name) or name
         servers = self._recorded.get("servers", ())
         node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
-        own, taken = self._node_addresses(node), {node["name"] for node in self._kube_nodes}
+        own = self._node_addresses(node)
+        taken = {node["name"] for node in self._kube_nodes}
         unnamed = (server for server in servers if server["name"] not in taken)
         by_address = (server for server in unnamed if own & project.resource_addresses(server))
         by_name = (server for server in servers if server["name"] == name)
         return next(by_name, None) or next(by_address, None) or {}
 
     def _server(self, node: _Node) -> DesiredServer:
-        raw, target = node.raw, self._target
+        raw = node.raw
+        target = self._target
         plugin = find_plugin(self._provider)
         kind, image, location = plugin.default_server if plugin else _DEFAULTS.get(self._provider, (None, None, None))
         return DesiredServer(

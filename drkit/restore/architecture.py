@@ -22,7 +22,8 @@ _UNAME_SECONDS = 30.0
 
 def check_server_types(context: RestoreContext) -> None:
     """Raise ``PreflightFailed`` if the provider would create servers of another architecture. It is not queried."""
-    servers, provider = desired_resources(context).servers, context.target.provider
+    servers = desired_resources(context).servers
+    provider = context.target.provider
     if context.target.creates_servers:
         _compare(context, {server.node_name: server_architecture(provider, server.server_type) for server in servers})
 
@@ -57,7 +58,8 @@ def _recorded_architectures(topology: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _compare(context: RestoreContext, architectures: Mapping[str, str]) -> None:
-    recorded, differences = _recorded_architectures(context.topology), []
+    recorded = _recorded_architectures(context.topology)
+    differences = []
     if context.target.allow_other_architecture or not recorded:
         return
     for machine in context.plan.all_machines:

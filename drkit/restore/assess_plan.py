@@ -117,31 +117,38 @@ def assess_targets(backups: Backups) -> list[Finding]:
 
 
 def _missing_rebuild_target(config: Config) -> Finding:
-    problem, hint = f"there is no target {NEW_CLUSTER}", "HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS"
+    problem = f"there is no target {NEW_CLUSTER}"
+    hint = "HCLOUD_TOKEN=… drkit init  # outside Hetzner: --spare ADDRESS"
     if NEW_CLUSTER in config.targets:
-        problem, hint = f"the target {NEW_CLUSTER} has no spare servers", "drkit init --spare ADDRESS"
+        problem = f"the target {NEW_CLUSTER} has no spare servers"
+        hint = "drkit init --spare ADDRESS"
     message = f"{problem}: the cluster could not be rebuilt"
     return Finding(severity=Severity.WARNING, code=NO_REBUILD, subject="rebuild", message=message, hint=hint)
 
 
 def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding, bool]:
     """Return the finding, and whether the configuration blocks the restore."""
-    assessment, probed = PlanAssessment(), []
+    assessment = PlanAssessment()
+    probed = []
     with assessment.collecting():
         plan = build_first_plan(backups, RestoreRequest(target=name))
         assessment = assess_plan(backups, plan)
         probed = probe_target(backups, plan) if probe else []
-    subject, severity = f"restore to {name}", Severity.WARNING
+    subject = f"restore to {name}"
+    severity = Severity.WARNING
     if errors := [*assessment.refusals, *probed]:
         reasons = "; ".join(dict.fromkeys(error.message for error in errors)).replace("\n", "; ")
-        message, hint = f"a {subject} would be refused: {reasons}", f"drkit restore --to {name} --plan"
+        message = f"a {subject} would be refused: {reasons}"
+        hint = f"drkit restore --to {name} --plan"
         if any("HCLOUD_TOKEN" in error.hint for error in probed):
             hint = "HCLOUD_TOKEN=… drkit init"
     elif probe and assessment.unmoved_traffic and not backups.config.targets[name].no_traffic:
         message = f"a {subject} would not move the traffic: {assessment.unmoved_traffic}"
         hint = "drkit init --dns-command PROGRAM  # or --no-traffic"
     else:
-        severity, message, hint = Severity.OK, "the plan is ready", ""
+        severity = Severity.OK
+        message = "the plan is ready"
+        hint = ""
     passing = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
     is_blocked = not all(isinstance(error, passing) for error in assessment.refusals)
     return Finding(severity=severity, subject=subject, message=message, hint=hint), is_blocked
@@ -151,7 +158,8 @@ def _find_unfinished(config: Config, plan: RestorePlan) -> Iterator[PreflightFai
     # No second cluster beside an unfinished one. If that restore is still running, the target's lock reports it later.
     may_conflict = plan.machines and config.targets[plan.target].creates_servers and not running_restores([plan.target])
     if may_conflict and (other := find_conflicting(read_previous(config, plan.target))):
-        name, teardown = f"restore {other.restore_id} to {plan.target}", f"drkit teardown --to {plan.target}"
+        name = f"restore {other.restore_id} to {plan.target}"
+        teardown = f"drkit teardown --to {plan.target}"
         if other.destroyed:
             yield _UnfinishedRestore(f"the removal of {name} was interrupted", f"finish it: {teardown}")
         else:

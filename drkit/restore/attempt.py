@@ -66,7 +66,10 @@ class Attempt:
     def __init__(
         self, backups: Backups, journal: Journal[RestoreEntry], earlier: RestoreHistory, stack: ExitStack
     ) -> None:
-        self._backups, self._journal, self._earlier, self._stack = backups, journal, earlier, stack
+        self._backups = backups
+        self._journal = journal
+        self._earlier = earlier
+        self._stack = stack
         self._entries = list(earlier.entries)
         self._start = backups.started
         self._start_entry = AttemptEntry(at=datetime.now(UTC) - timedelta(seconds=time.monotonic() - self._start))
@@ -78,7 +81,8 @@ class Attempt:
         context = self._context(plan.replace(sources=()))
         with self._recording(plan):
             self._backups.recover(context, self._record)
-        self._recoveries, self.has_only_recovered = plan.recovery_steps, True
+        self._recoveries = plan.recovery_steps
+        self.has_only_recovered = True
 
     def execute(
         self, plan: RestorePlan, guard: Callable[[RestoreContext], AbstractContextManager[object]] = nullcontext
@@ -107,7 +111,8 @@ class Attempt:
 
     def _context(self, plan: RestorePlan) -> RestoreContext:
         context = self._backups.context(plan, self._stack, restore_id=self._earlier.restore_id)
-        context.started, context.results = frozenset(self._earlier.steps), self._history.results
+        context.started = frozenset(self._earlier.steps)
+        context.results = self._history.results
         context.stopped = self._earlier.stopped
         # Loaded data matches only the fingerprint of its own copy, even if that copy is unavailable by now.
         loaded = {step.source for step in plan.steps if step.loads_source and step.id in context.results}

@@ -116,7 +116,8 @@ def _last_before(catalog: Catalog, loss: Shrinkage) -> str:
 
 def _newest_unreadable(catalog: Catalog, request: RestoreRequest, choice: SelectedSource) -> str:
     """Return a newer point that had a complete backup of the source, or whose descriptor cannot tell."""
-    name, listed = choice.source.name, {point.id for point in catalog.points}
+    name = choice.source.name
+    listed = {point.id for point in catalog.points}
     ids = {point.id for point in catalog.points if name in point.missing_sources and name in dict(point.unexplained)}
     ids |= {point.id for point in catalog.missing if any(entry.name == name for entry in point.complete_sources)}
     for listing in catalog.listings:

@@ -138,7 +138,8 @@ def _require_fenceable(context: RestoreContext, *, must_be_off: bool = False) ->
 
 def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     """Collect evidence about the old cluster without changing anything. New machines may have reused its addresses."""
-    infrastructure, cluster = context.shared(Infrastructure), context.config.cluster
+    infrastructure = context.shared(Infrastructure)
+    cluster = context.config.cluster
     path = cluster.kubeconfig
     api = kubeconfig.load_kubeconfig(path).server if isinstance(path, Path) and path.exists() else ""
     hosts = infrastructure.provider.server_addresses(infrastructure.desired).union(

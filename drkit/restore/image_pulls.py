@@ -27,7 +27,8 @@ _PULL_WAIT_SECONDS = 10.0
 _PULL_POLL_SECONDS = 0.5
 _MAX_LISTED_PODS = 5
 _MAX_LINE_CHARS = 600
-_MAX_COMMANDS, _MAX_COMMAND_CHARS = 50, 2000
+_MAX_COMMANDS = 50
+_MAX_COMMAND_CHARS = 2000
 _PULL_HINT = "push the image again or fix the pull secret; Kubernetes retries by itself"
 _POLICY_HINT = (
     "to use the saved images, run this against the target's cluster;"
@@ -57,7 +58,8 @@ def report_image_pulls(call: StepCall) -> Iterator[None]:
 
 
 def _read_pods(context: RestoreContext, *, seconds: float) -> list[Object]:
-    is_rebuild, namespaces = context.plan.mode.is_rebuild, context.plan.namespaces
+    is_rebuild = context.plan.mode.is_rebuild
+    namespaces = context.plan.namespaces
 
     def list_pods(api: KubeApi) -> list[Object]:
         pods = (pod for pod in list_items(api, "/api/v1/pods") if not is_drkit_object(pod))  # adoption brings its image
@@ -96,7 +98,8 @@ def _describe_policy_fix(pods: Iterable[Object], context: RestoreContext) -> str
 
     drkit does not run them: the registry may only be slow to start, and the change would outlast the outage.
     """
-    saved, commands = saved_images(context.sources.values()), set()
+    saved = saved_images(context.sources.values())
+    commands = set()
     for pod in pods:
         failed = (image for image, reason, _ in _waiting_containers(pod) if reason in _PULL_FAILURE_REASONS)
         if not saved.isdisjoint(map(full_image_name, failed)):

@@ -48,7 +48,8 @@ class LiveData:
     """What an undo overwrites. Once that is saved, ``revert`` is the command that brings it back."""
 
     def __init__(self, site: Site, changes: Sequence[PlannedChange]) -> None:
-        self._site, self.revert = site, ""
+        self._site = site
+        self.revert = ""
         self._selectors = list(dict.fromkeys(change.overwrites for change in changes if change.overwrites))
         self._sources = {find_kind(text).restorer.source_selector(text) for text in self._selectors}
         self._needs_pods = any(change.needs_pods for change in changes)

@@ -26,9 +26,11 @@ def write_host_keys(file: Path, config: Config, history: RestoreHistory) -> SshC
 
     It replaces the keys of each new address, which another node may have had. Jump hosts keep theirs.
     """
-    target, old = get_target(config, history.plan.target), config.cluster.ssh
+    target = get_target(config, history.plan.target)
+    old = config.cluster.ssh
     ssh = target_ssh_settings(target.ssh, old, creates_servers=target.creates_servers)
-    port, keys = ssh.port or host_keys.SSH_PORT, dict[str, tuple[str, ...]]()
+    port = ssh.port or host_keys.SSH_PORT
+    keys = dict[str, tuple[str, ...]]()
     for created in CreatedServer.all_of(history).values():
         server = created.server
         trusted = server.host_keys or tuple(

@@ -254,7 +254,8 @@ def unfenceable_endpoints(
 
 
 def _describe_alive(responding: Iterable[OldEndpoint | HealthEndpoint], running: Iterable[str]) -> str:
-    answers, powered_on = ", ".join(map(str, responding)), ", ".join(running)
+    answers = ", ".join(map(str, responding))
+    powered_on = ", ".join(running)
     evidence = [f"{answers} answers"] if answers else []
     evidence += [f"{powered_on}: running according to the provider"] if powered_on else []
     return f"the old cluster is not dead: {'; '.join(evidence)}"
@@ -331,7 +332,8 @@ def _request(check: HealthUrl, address: str) -> tuple[int, str]:
 
 def _fetch_status(url: str, address: str) -> int:
     parts = urlsplit(url)
-    host, secure = parts.hostname or "", parts.scheme == "https"
+    host = parts.hostname or ""
+    secure = parts.scheme == "https"
     port = parts.port or (443 if secure else 80)
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     with closing(http.client.HTTPConnection(host, port, timeout=_HTTP_SECONDS)) as connection:

@@ -116,7 +116,8 @@ def with_avoidable_losses(
         item for item in omitted if plan.mode is not RestoreMode.DATABASES or not kind_of(item.source).needs_cluster
     ]
     for choice in (*used, *omitted):
-        name, is_omitted = choice.source.name, choice in omitted
+        name = choice.source.name
+        is_omitted = choice in omitted
         follows = plan.mode.is_rebuild and kind_of(choice.source).restorer.describes_cluster
         anchor = _rebuilding_kinds()[plan.mode] if follows else name
         if anchor != name and name in dict(plan.request.take):
@@ -132,7 +133,8 @@ def with_avoidable_losses(
 
 def complete_draft(draft: PlanDraft) -> RestorePlan:
     """Ask the kinds for their steps, and return the ordered plan."""
-    request, selected_kinds = draft.request, {draft.sources[name].kind for name in draft.selected}
+    request = draft.request
+    selected_kinds = {draft.sources[name].kind for name in draft.selected}
     for name, kind in KINDS.items():
         if draft.mode.is_rebuild or name in selected_kinds:
             kind.restorer.plan(draft)

@@ -85,7 +85,8 @@ class CheckPodNetwork(Step):
         return ""
 
     def run(self, call: StepCall) -> None:
-        api, context = admin_api(call), call.context
+        api = admin_api(call)
+        context = call.context
         try:
             problems = _find_problems(api, context.shared(TargetMachines))
         except _CannotCheck as error:
@@ -123,7 +124,8 @@ def _find_problems(api: KubeApi, machines: TargetMachines) -> list[str]:
 
 
 def _start_pod(api: KubeApi, machines: TargetMachines, machine: str) -> _Prober:
-    node, is_server = machines.node(machine), machines.planned[machine].role == "server"
+    node = machines.node(machine)
+    is_server = machines.planned[machine].role == "server"
     directory = read_k3s_settings(node, k3s.SERVER_UNIT if is_server else k3s.AGENT_UNIT).data_directory
     image = node.run(["sh", "-c", _IMAGE_SCRIPT, "sh", directory], deadline=_COMMAND_SECONDS).stdout.decode().strip()
     if not image:
@@ -167,7 +169,8 @@ def _probe(prober: _Prober, pods: Mapping[str, Object], name: str, peer: str, ap
     addresses = {node: fields.text(pods.get(node), "status", "podIP") for node in (name, peer)}
     if waiting := [node for node, address in addresses.items() if not address]:
         return f"the pod on {waiting[0]} has no address"
-    uid, peer_address = fields.text(pods[name], "metadata", "uid"), addresses[peer] if peer != name else ""
+    uid = fields.text(pods[name], "metadata", "uid")
+    peer_address = addresses[peer] if peer != name else ""
     argv = ["sh", "-c", _PROBE_SCRIPT, "sh", uid, peer_address, api_address, prober.data_directory, peer]
     try:
         result = prober.node.run(argv, deadline=_COMMAND_SECONDS)

@@ -106,7 +106,8 @@ class CreateServer(Step):
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Check that the servers of earlier attempts still exist, and that the provider can create the rest."""
-        infrastructure, created = context.shared(Infrastructure), context.shared(TargetMachines).created
+        infrastructure = context.shared(Infrastructure)
+        created = context.shared(TargetMachines).created
         present = infrastructure.provider.server_addresses(infrastructure.desired) if created else frozenset()
         if missing := sorted(name for name, result in created.items() if result.server.address not in present):
             raise PreflightFailed(
@@ -119,7 +120,8 @@ class CreateServer(Step):
         check_existing_hosts(context)
 
     def run(self, call: StepCall) -> CreatedServer:
-        infrastructure, machines = call.context.shared(Infrastructure), call.context.shared(TargetMachines)
+        infrastructure = call.context.shared(Infrastructure)
+        machines = call.context.shared(TargetMachines)
         created = infrastructure.ensure_server(self.machine.name)
         connection = machines.connect(self.machine.name, created)
         wait_for_ssh(connection)
@@ -134,7 +136,8 @@ class CreateServer(Step):
 
     def _report_new_addresses(self, call: StepCall, addresses: Sequence[str]) -> tuple[str, ...]:
         """Report what may refer to the addresses of the old node, and return them."""
-        context, old_node = call.context, self.machine.old_node
+        context = call.context
+        old_node = self.machine.old_node
         listed = [
             address["address"]
             for node in fields.items(context.topology, "nodes")
@@ -203,7 +206,8 @@ def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any
         internal = public or _default_route_addresses(host, interfaces)
     if not internal:
         return None
-    external, interface = tuple(_first_per_family(server.public)), interfaces[internal[0]]
+    external = tuple(_first_per_family(server.public))
+    interface = interfaces[internal[0]]
     return NewNode(server.name, role, internal, external, interface, provider_id=server.provider_id)
 
 

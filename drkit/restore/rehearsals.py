@@ -78,7 +78,8 @@ def stop_rehearsals(
     Raises:
         TargetNotEmpty: a restore to the target is running, or a rehearsal is in production.
     """
-    config, removed = site.config, list[ResourceResult]()
+    config = site.config
+    removed = list[ResourceResult]()
     settings = get_target(config, target)
     with lock_target(target):
         for summary in [summary for summary, expires in _read_active(config, target) if expiring in {None, expires}]:
@@ -104,7 +105,10 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
     """
     if target:
         return StoppedRehearsals(reaped={target: reap_target(config, target, now, reporter)})
-    reaped, failed, skipped, exit_code = {}, {}, [], 0
+    reaped = {}
+    failed = {}
+    skipped = []
+    exit_code = 0
     for name in config.all_targets:
         if name not in config.targets and not _read_expired(config, name, now):
             continue
@@ -113,7 +117,8 @@ def stop_expired_rehearsals(config: Config, target: str, now: datetime, reporter
         except DrkitError as error:
             if _read_expired(config, name, now):
                 reporter.warn(f"{name}: an expired rehearsal may still exist: {error.message}")
-                failed[name], exit_code = error.message, exit_code or error.exit_code
+                failed[name] = error.message
+                exit_code = exit_code or error.exit_code
             else:
                 reporter.note(f"cannot check {name} (no rehearsal was started from this machine): {error.message}")
                 skipped.append(name)

@@ -40,7 +40,8 @@ def resolve_request(backups: Backups, request: RestoreRequest, *, with_removed: 
 
 def _selected_files(resolved: list[ResolvedSelector]) -> Iterator[str]:
     for selector in resolved if any(selector.item for selector in resolved) else ():
-        restorer, name = find_kind(selector.name).restorer, f"{selector.name}:{selector.item}"
+        restorer = find_kind(selector.name).restorer
+        name = f"{selector.name}:{selector.item}"
         if selector.item and not restorer.has_paths(selector.name):
             hint = f"select all of {selector.name}"
             if isinstance(restorer, TableRestorer):
@@ -77,7 +78,8 @@ def backups_of_source(backups: Backups, source: str) -> list[SelectedSource]:
 
 def read_contents(backups: Backups, request: RestoreRequest, choice: SelectedSource) -> Contents | NoSuchPoint:
     """Return the contents of the selected items in a backup, or the error that names a missing item."""
-    copies, restorer = backups.copies([choice]), kind_of(choice.source).restorer
+    copies = backups.copies([choice])
+    restorer = kind_of(choice.source).restorer
     try:
         return copies.with_fallback(
             lambda: restorer.require_items(backups.vaults, copies[choice.source.name], request), backups.warnings.append

@@ -153,7 +153,8 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
     unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
     unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
     compared = {item for result in results.values() for item in result.compared}
-    finished, reissue = attempts[-1].status is RunStatus.FINISHED, _texts(history, "reissue")
+    finished = attempts[-1].status is RunStatus.FINISHED
+    reissue = _texts(history, "reissue")
     return RestoreReport(
         cluster=plan.cluster,
         target=plan.target,
@@ -190,7 +191,8 @@ def _replay(plan: RestorePlan, history: RestoreHistory) -> tuple[list[AttemptRep
             by_attempt.append((entry.at, []))
         elif isinstance(entry, StatusEntry):
             by_attempt[-1][1].append(entry)
-    attempts, runs = [], list[StepReport]()
+    attempts = []
+    runs = list[StepReport]()
     for number, (started, entries) in enumerate(by_attempt, 1):
         statuses = {entry.status for entry in entries}
         endings = (RunStatus.FINISHED, RunStatus.FAILED, RunStatus.INTERRUPTED)
@@ -241,7 +243,8 @@ def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
 
 def _as_run(steps: Sequence[Step], runs: Sequence[StepReport]) -> list[Step]:
     """Count an awaited step as a need if it had ended when the later step started."""
-    starts, ends = {run.id: run.start for run in runs}, {run.id: round(run.start + run.seconds, 3) for run in runs}
+    starts = {run.id: run.start for run in runs}
+    ends = {run.id: round(run.start + run.seconds, 3) for run in runs}
 
     def waited_for(step: Step) -> tuple[str, ...]:
         return tuple(name for name in step.awaits if name in ends and ends[name] <= starts.get(step.id, 0.0))

@@ -14,7 +14,8 @@ from drkit.steps.step import Step
 
 def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     """Return all steps of the plan, each with the steps that it waits for."""
-    phases, request = draft.steps, draft.request
+    phases = draft.steps
+    request = draft.request
     graph = _Graph(has_background=bool(phases[RestorePhase.BACKGROUND_DATA]))
     # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
     takes_over = draft.mode.is_rebuild and not request.is_rehearsal
@@ -72,7 +73,8 @@ class _Graph:
             awaits: the same, but a step may go ahead while background data is loading; see ``early_start``.
         """
         if not self.has_background:
-            after, awaits = awaits + after, ()
+            after = awaits + after
+            awaits = ()
         for step in steps:
             needs = tuple(dict.fromkeys((step.needs or after) + always))
             self.steps.append(step.replace(needs=needs, awaits=awaits))

@@ -42,7 +42,8 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
         PreflightFailed: there is no such restore, or it used the user's own hosts.
         TargetNotEmpty: a restore to the target is running, or the restored cluster is in production.
     """
-    config, settings = site.config, get_target(site.config, target)
+    config = site.config
+    settings = get_target(site.config, target)
     summary = find_destroyable(read_previous(config, target, strict=True))
     if summary is None:
         raise PreflightFailed(f"no restore to {target} was started on this machine, so its resources are unknown")
@@ -52,7 +53,8 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
             "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
             " restore; or continue with --resume",
         )
-    provider, restore_id = factory.create_provider(config, target, reporter), summary.restore_id
+    provider = factory.create_provider(config, target, reporter)
+    restore_id = summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
     if not (summary.is_rehearsal or summary.removed):
         confirm(

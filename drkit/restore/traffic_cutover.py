@@ -35,7 +35,8 @@ _NO_HEALTH_URL = "no health URL shows whether the site works without it"
 
 def traffic_steps(draft: PlanDraft) -> list[Step]:
     """Return the steps for a load balancer that is configured or that the old cluster had, and for health URLs."""
-    provider, project = draft.target.provider, draft.topology.get("hetzner") or {}
+    provider = draft.target.provider
+    project = draft.topology.get("hetzner") or {}
     inherited = default_balancer(provider) or (
         provider == HETZNER and bool(project.get("load_balancers") or project.get("floating_ips"))
     )
@@ -80,8 +81,10 @@ class MoveBalancer(CutoverStep):
         return next(filter(None, outages), "")
 
     def move_traffic(self, call: StepCall) -> MovedTraffic:
-        infrastructure, is_early = call.context.shared(Infrastructure), bool(call.context.loading())
-        provider, desired = infrastructure.provider, infrastructure.desired
+        infrastructure = call.context.shared(Infrastructure)
+        is_early = bool(call.context.loading())
+        provider = infrastructure.provider
+        desired = infrastructure.desired
         balancer = provider.ensure_load_balancer(desired)
         for floating in desired.floating_ips:
             # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
@@ -190,7 +193,8 @@ class UpdateDns(CutoverStep):
     def move_traffic(self, call: StepCall) -> UpdatedDns:
         addresses = _ingress_addresses(call.context)
         commands = {entry.name: entry.command for entry in call.context.target.dns if isinstance(entry, DnsName)}
-        by_type, outcomes = _group_by_record_type(addresses), {}
+        by_type = _group_by_record_type(addresses)
+        outcomes = {}
         for name in self.names:
             for kind, values in by_type.items():
                 outcomes[f"{name} {kind}"] = _update_record(call, DnsRecordSet(name, kind, values), commands.get(name))

@@ -25,7 +25,8 @@ def choose_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
 
 def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreRequest:
     """Take objects and files from the newest backup that has them, and name the data that existed at that time."""
-    taken, last_seen = dict(request.take), None
+    taken = dict(request.take)
+    last_seen = None
     for source in sources_with_items(request):
         (newest,) = backups.select(request, [source]).chosen
         choices = backups_of_source(backups, source)
@@ -38,7 +39,9 @@ def _with_newest_points(backups: Backups, request: RestoreRequest) -> RestoreReq
 
 def _first_with_items(backups: Backups, request: RestoreRequest, choices: Sequence[SelectedSource]) -> SelectedSource:
     """Return the first backup that has all selected items. An empty namespace or directory is the last resort."""
-    errors, empty, seen = [], [], set()
+    errors = []
+    empty = []
+    seen = set()
     for index, choice in enumerate(choices):
         if choice.source.sha256 in seen:
             continue
@@ -98,7 +101,9 @@ def _with_full_names(backups: Backups, request: RestoreRequest, last_seen: Point
         return request
     chosen = backups.select(request, (), with_removed=True).chosen
     below = [choice for choice in chosen if is_selected(choice.source, prefixes)]
-    points, expected, names = backups.catalog.points, expected_sources(backups.config), []
+    points = backups.catalog.points
+    expected = expected_sources(backups.config)
+    names = []
     for choice in below:
         then = last_seen or min((other.point for other in below), key=points.index)
         if not is_removed(choice.source, points[min(points.index(then), points.index(choice.point)) :], expected):

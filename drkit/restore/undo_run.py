@@ -61,7 +61,8 @@ def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], N
             attempt.recover(plan)
             plan = build_plan(backups, plan.request)
         # The cluster may have changed during the prompt or the recovery.
-        approved, preview = preview, _preview(backups, plan)
+        approved = preview
+        preview = _preview(backups, plan)
         if set(preview.changes) - set(approved.changes):
             approve(preview)
         live = LiveData(site, preview.changes)
@@ -130,7 +131,8 @@ def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str
     """Name what earlier undos have saved. After an interrupted one, this undo can save only what that left behind."""
     restores = read_previous(backups.config, plan.target)
     starts = [point_time(item.restore_id.upper()) for item in takewhile(lambda item: not item.finished, restores)]
-    since, used = min(filter(None, starts), default=None), {source.source: source.point for source in plan.sources}
+    since = min(filter(None, starts), default=None)
+    used = {source.source: source.point for source in plan.sources}
     for point in (point for point in backups.catalog.points if point.summary.before_undo):
         newer = [source.name for source in point.summary.sources if used.get(source.name, point.id) < point.id]
         if newer and since and (point_time(point.id) or since) >= since:

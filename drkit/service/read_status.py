@@ -104,7 +104,8 @@ def _read_here(
         targets=tuple(_assess_targets(site, listings, recorded, reporter)),
         continuous=read_continuous_status(site, reporter),
     )
-    error, copied = listings.fatal_error, [copy.name for copy in facts.copies if copy.points]
+    error = listings.fatal_error
+    copied = [copy.name for copy in facts.copies if copy.points]
     if error and copied:
         error.hint = f"{error.hint}\ncopy {copied[0]} has backups: drkit runbook account-lost".strip()
     return assess_status(facts), error

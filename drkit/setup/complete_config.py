@@ -70,7 +70,8 @@ class SetupChoices:
 
 def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     """Send future backups to ``location`` instead of this machine's disk, and yield what has changed."""
-    config, changes = load_config(file), Changes()
+    config = load_config(file)
+    changes = Changes()
     urls = {name: f"{location.rstrip('/')}/{name}" for name in SOURCE_GROUPS if name in config.vaults}
     moved = {name: config.vaults[name] for name, url in urls.items() if config.vaults[name].url != url}
     for name, vault in moved.items():
@@ -87,7 +88,8 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
 
 def add_basics(file: Path, choices: SetupChoices) -> Iterator[str]:
     """Add schedules and a key for the escrow bundle."""
-    config, changes = load_config(file), Changes()
+    config = load_config(file)
+    changes = Changes()
     if choices.offsite:
         changes |= {("vaults", name, "offsite"): True for name in config.vaults if name not in config.derived_vaults}
     if choices.ssh_key and config.cluster.is_configured and not config.cluster.ssh.key:

@@ -32,14 +32,16 @@ SCHEMA_FILE = "drkit.schema.json"
 BACKUP_SCHEDULES = {"cluster": "0 3 * * *", "databases": "0 */6 * * *"}
 
 _MAX_NAME_LENGTH = 63
-_WIDTH, _COMMENT_COLUMN = 80, 24
+_WIDTH = 80
+_COMMENT_COLUMN = 24
 _TOKEN = f"{{file: {TOKEN_FILE}}}"
 
 _PLAIN_SCALAR = re.compile(r"[A-Za-z/~][A-Za-z0-9._/-]*")
 # YAML 1.1 or 1.2 reads these as booleans or null.
 _YAML_KEYWORDS = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null", "~"})
 _ESCAPES = {'"': '\\"', "\\": "\\\\"}
-_ONE_BYTE, _TWO_BYTES = 0xFF, 0xFFFF
+_ONE_BYTE = 0xFF
+_TWO_BYTES = 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
 
 _CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."

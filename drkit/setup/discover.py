@@ -45,7 +45,8 @@ T = TypeVar("T")
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
-PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
+PASSPHRASE_FILE = "{vault}.passphrase"
+SSH_KEY_FILE = "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vault-keys.pub"
 """ssh-copy-id requires this suffix."""
 TOKEN_FILE = "hcloud.token"  # noqa: S105 - a name
@@ -335,7 +336,8 @@ def match_project(
     Servers are matched by name or public address. Malformed API fields count as missing. ``hosts`` are those
     of the Ingresses.
     """
-    names, addresses = {node.name for node in machines}, {node.address for node in machines}
+    names = {node.name for node in machines}
+    addresses = {node.address for node in machines}
     servers = [
         server
         for server in resources.get("servers", [])

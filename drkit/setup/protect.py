@@ -59,7 +59,8 @@ def complete_config(file: Path, choices: SetupChoices, ask: Ask) -> Iterator[Fin
         config = load_config(file)
         yield check_token_scope(config, choices.token, f"stored: {TOKEN_FILE}").replace(subject="token")
         if config.cluster.token == Secret(file=file.with_name(TOKEN_FILE)):
-            message, hint = "backups use it too, but need only a read-only one", f"{READ_TOKEN_VARIABLE}=… drkit init"
+            message = "backups use it too, but need only a read-only one"
+            hint = f"{READ_TOKEN_VARIABLE}=… drkit init"
             yield Finding(severity=Severity.NOTE, subject="token", message=message, hint=hint)
 
 
@@ -120,7 +121,8 @@ def _verify(site: Site, reporter: Reporter) -> Iterator[str]:
 
 
 def _export_bundle(site: Site) -> Iterator[str]:
-    config, key = site.config, generated_key_path(site.config, site.file)
+    config = site.config
+    key = generated_key_path(site.config, site.file)
     identity = read_identity(key) if key.exists() else None
     last = last_export(config.cluster.name).read()
     if (identity and last and not last.opened) or compare_escrow(config, read_config_text(site.file)).is_failure:
@@ -137,7 +139,8 @@ def _make_first_copies(site: Site, reporter: Reporter) -> Iterator[str]:
 
 
 def _send_test(site: Site, reporter: Reporter) -> Iterator[str]:
-    config, clock = site.config, SystemClock()
+    config = site.config
+    clock = SystemClock()
     if config.notify.urls and any(assess_deliveries(config, clock.now())):
         Notifier(config, clock, reporter).send_test()
         yield "sent a test message: make sure that it has arrived"

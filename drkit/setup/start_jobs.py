@@ -35,7 +35,8 @@ def start_jobs(file: Path, reporter: Reporter, *, may_ask: bool = True) -> Itera
     except DrkitError as error:
         yield Finding.from_error(error, _SUBJECT)
     if state.lock_holder(lock_name(site.config.cluster.name)):
-        message, hint = "this machine runs the jobs too", "after helm install: sudo systemctl disable --now drkit"
+        message = "this machine runs the jobs too"
+        hint = "after helm install: sudo systemctl disable --now drkit"
         yield Finding(severity=Severity.WARNING, subject=_SUBJECT, message=message, hint=hint)
 
 

@@ -35,7 +35,8 @@ def make_vault_keys(directory: Path, url: str, vaults: Sequence[str]) -> dict[Pa
         return files
     lines = []
     for vault in vaults:
-        address, login = f"{url.rstrip('/')}/{vault}", vault_login(vault)
+        address = f"{url.rstrip('/')}/{vault}"
+        login = vault_login(vault)
         keys = [(login["key"], vault, vault_key_options(address, with_volumes="volume_key" in login))]
         if "volume_key" in login:
             keys.append((login["volume_key"], f"{vault}-volumes", volume_key_options(address)))

@@ -62,7 +62,9 @@ def write_setup(request: SetupRequest) -> SetupResult:
 
 def _write_credentials(request: SetupRequest) -> dict[Path, bool]:
     """Return each credential file, and whether it is new."""
-    directory, found, files = request.to.parent, request.found, {}
+    directory = request.to.parent
+    found = request.found
+    files = {}
     if secret := request.token if found.project else request.dsn:
         path = directory / (TOKEN_FILE if found.project else config_file.dsn_file(found.database))
         if path.exists() and path.read_text(encoding="utf-8").strip() != secret and not request.force:

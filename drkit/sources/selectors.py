@@ -66,7 +66,8 @@ def resolve_archived(text: str, sources: Collection[str], config: Config) -> Res
     is_known = any(source_matches(source, resolved.name.removesuffix("/")) for source in sources)
     if is_known or not config.wal_databases or find_kind(resolved.name).traits.group != DATABASES:
         return resolved
-    name, possible = text.partition(":")[0], set(sources)
+    name = text.partition(":")[0]
+    possible = set(sources)
     for entry in config.databases:
         names = source_names(entry)
         if isinstance(entry, CnpgDatabase) and entry.databases is None:
@@ -91,7 +92,8 @@ def _resolve_namespaced(path: str, sources: Collection[str]) -> ResolvedSelector
 def _resolve_in(kinds: Sequence[str], path: str, sources: Collection[str]) -> ResolvedSelector | None:
     """Try the longest name first, because both a name and an item may contain colons."""
     for end in reversed([index for index, char in enumerate(f"{path}:") if char == ":"]):
-        head, item = path[:end], path[end + 1 :]
+        head = path[:end]
+        item = path[end + 1 :]
         meanings = [name for kind in kinds for name in _meanings(kind, head, sources, short=len(kinds) == 1)]
         if item:  # of a volume and a dump with the same name, only one has files
             meanings = [name for name in meanings if find_kind(name).restorer.has_paths(name)] or meanings
@@ -108,7 +110,8 @@ def _meanings(kind: str, path: str, sources: Collection[str], *, short: bool) ->
     name = f"{kind}/{path}"
     if name in sources:
         return [name]
-    prefix, by_end = f"{name.removesuffix('/')}/", []
+    prefix = f"{name.removesuffix('/')}/"
+    by_end = []
     if short and find_kind(kind).traits.group == DATABASES:
         by_end = [source for source in _below(f"{kind}/", sources) if source.endswith(f"/{path}")]
     return by_end if _below(prefix, sources) in ([], by_end) else [prefix, *by_end]

@@ -33,7 +33,9 @@ class EarlyStarts:
     """Asks in ``pool``, because an answer may take a network timeout. Only the executor's own thread calls it."""
 
     def __init__(self, context: RestoreContext, record: Callable[[RestoreEntry], None], pool: Executor) -> None:
-        self._context, self._record, self._pool = context, record, pool
+        self._context = context
+        self._record = record
+        self._pool = pool
         self._answers: dict[str, _Answer] = {}
         self._reported: set[str] = set()
         self.questions: dict[Future[_Answer], str] = {}
@@ -42,7 +44,8 @@ class EarlyStarts:
     def collect(self) -> None:
         """Read the answers that have arrived. Tell the user once about a step that waits for long."""
         for question in [question for question in self.questions if question.done()]:
-            step, answer = self.questions.pop(question), question.result()
+            step = self.questions.pop(question)
+            answer = question.result()
             if answer.reason and step in self._answers and step not in self._reported:
                 self._reported.add(step)
                 self._context.reporter.note(f"{step} waits while data is loading: {answer.reason}")

@@ -71,7 +71,9 @@ class PlanExecutor:
         record: Callable[[RestoreEntry], None],
         diagnose: Callable[[StepCall], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        self._context, self._record, self._diagnose = context, record, diagnose
+        self._context = context
+        self._record = record
+        self._diagnose = diagnose
         self._failed = threading.Event()
         self._lock = threading.Lock()
         self._recorded_copies = CopiesEntry(copies={})

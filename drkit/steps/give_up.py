@@ -39,7 +39,8 @@ _SHARED_FAILURES = (VaultUnreachable, VaultLocked, KubeUnreachable, ClusterBusy)
 
 def run_with_deadline(call: StepCall) -> StepResult:
     """Run a step once. One that can be given up has a deadline for making progress."""
-    step, context = call.step, call.context
+    step = call.step
+    context = call.context
     if not step.can_be_given_up:
         return step.run(call) or StepResult()
     sources = context.sources.keys() & {step.source, *step.sources_at_stake(context.plan)}
@@ -51,7 +52,9 @@ def run_with_deadline(call: StepCall) -> StepResult:
 
 def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
     """Return the result of ``run``, or of going on without the step. An error says how to do that."""
-    step, context, was_tried = call.step, call.context, call.is_retry
+    step = call.step
+    context = call.context
+    was_tried = call.is_retry
     if step.is_skipped(context):
         return StepResult(skipped=True)
     if step.is_only_for(context.request.give_up, context.plan):
@@ -100,7 +103,8 @@ def _hint(call: StepCall, error: DrkitError) -> str:
 
 
 def _give_up(call: StepCall, reason: str, preparation: str = "") -> GivenUp:
-    step, context = call.step, call.context
+    step = call.step
+    context = call.context
     sources = step.sources_at_stake(context.plan)
     call.unrestored.clear()
     for source in sources:

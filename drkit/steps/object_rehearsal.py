@@ -8,7 +8,9 @@ from typing import Protocol
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.common.findings import Finding
 
-LOST_PATCH, REMOVED_API, CHANGED_OBJECT = "lost patch", "removed API", "object"
+LOST_PATCH = "lost patch"
+REMOVED_API = "removed API"
+CHANGED_OBJECT = "object"
 """The codes of its findings."""
 
 

@@ -18,7 +18,8 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
 
 LATEST = "latest"
-FROM_BACKUP, KEEP_EXISTING = "backup", "existing"
+FROM_BACKUP = "backup"
+KEEP_EXISTING = "existing"
 
 
 class RestoreMode(StrEnum):

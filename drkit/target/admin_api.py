@@ -63,7 +63,8 @@ class AdminApi:
     """
 
     def __init__(self, context: RestoreContext) -> None:
-        self._context, self._machines = context, context.shared(TargetMachines)
+        self._context = context
+        self._machines = context.shared(TargetMachines)
         self._lock = threading.Lock()
         self._api: HttpApi | None = None
         self._reader: HttpApi | None = None
@@ -119,7 +120,8 @@ class AdminApi:
         return partial(connect, access), tunnel
 
     def _locate(self) -> ApiHost:
-        context, machines = self._context, self._machines
+        context = self._context
+        machines = self._machines
         if not context.plan.mode.is_rebuild:
             for name, server in machines.rebuilt_earlier().items():
                 return ApiHost(machines.connect(name, server), server.address, KUBECONFIG)
@@ -161,7 +163,9 @@ def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple
         RestoreFailed: the server has no kubeconfig.
         NodeUnreachable: the server does not respond.
     """
-    host, port, tunnel = server.address, api_port(server.node.read(server.kubeconfig) or b""), None
+    host = server.address
+    port = api_port(server.node.read(server.kubeconfig) or b"")
+    tunnel = None
     if not (server.direct and is_port_open(host, port)):
         host, port = tunnel = stack.enter_context(server.node.forward("127.0.0.1", port))
     return read_admin_access(server.node, server.kubeconfig, f"https://{join_host_port(host, port)}"), tunnel

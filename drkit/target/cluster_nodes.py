@@ -17,7 +17,8 @@ from drkit.target.machines import TargetMachines
 
 def connect_target_node(node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
     """Return a lazy connection that lasts at least as long as ``stack``, or None if there is no such node."""
-    machines, target = call.context.shared(TargetMachines), call.context.target
+    machines = call.context.shared(TargetMachines)
+    target = call.context.target
     if machines.planned:
         return next((machines.node(name) for name, node in machines.node_names().items() if node == node_name), None)
     if server := machines.rebuilt_earlier().get(node_name):

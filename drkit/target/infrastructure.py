@@ -20,7 +20,8 @@ from drkit.steps.request import RestoreMode
 from drkit.steps.step import RestoreContext, RestorePlan
 from drkit.target.machines import TargetMachines, authorized_key
 
-SSH, HETZNER = "ssh", "hetzner"
+SSH = "ssh"
+HETZNER = "hetzner"
 """The built-in providers."""
 
 

@@ -102,7 +102,8 @@ class TargetMachines:
     """The machines of a restore. Thread-safe. Most methods need the machine's ``server`` step to be done."""
 
     def __init__(self, context: RestoreContext) -> None:
-        self._context, self._creates_servers = context, context.target.creates_servers
+        self._context = context
+        self._creates_servers = context.target.creates_servers
         self.planned = {machine.name: machine for machine in context.plan.machines}
         """The machines that become nodes."""
         self.ssh = target_ssh_settings(
@@ -130,7 +131,8 @@ class TargetMachines:
 
         Only its journal has their addresses and host keys. Addresses in the configuration take precedence.
         """
-        plan, configured = self._context.plan, self._context.target.servers
+        plan = self._context.plan
+        configured = self._context.target.servers
         has_addresses = any(isinstance(server, Server) and server.address for server in configured)
         if has_addresses or not self._creates_servers or plan.request.is_rehearsal:
             return {}

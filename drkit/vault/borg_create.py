@@ -60,7 +60,9 @@ class ArchiveProcess:
 
     def __init__(self, borg: subprocess.Popen[bytes], stderr: process.TailReader, delay: SshDelay | None) -> None:
         assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        self.borg, self.stderr, self._delay = borg, stderr, delay
+        self.borg = borg
+        self.stderr = stderr
+        self._delay = delay
         self._stdout: IO[bytes] = borg.stdout
 
     def is_alive(self) -> bool:
@@ -154,13 +156,15 @@ class ArchiveCreation(ArchiveProcess):
     def _await_transfer(
         self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
     ) -> TransferResult:
-        timeout, started = lock_wait + STALL_SECONDS, False
+        timeout = lock_wait + STALL_SECONDS
+        started = False
         with suppress(ConnectionError):
             while True:
                 report = self._next_report(stream if started else None, timeout)
                 if not report:  # Borg and the gate have exited
                     break
-                timeout, started = STALL_SECONDS, True
+                timeout = STALL_SECONDS
+                started = True
                 count, _, digest = report.decode().partition(" ")
                 progress(int(count))
                 if digest:

@@ -43,7 +43,10 @@ class Extraction:
         error_for: Callable[[int, str], errors.DrkitError],
     ) -> None:
         assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        self._borg, self._stderr, self._vault, self._error_for = borg, stderr, vault, error_for
+        self._borg = borg
+        self._stderr = stderr
+        self._vault = vault
+        self._error_for = error_for
         self._output = ReadAhead(borg.stdout.fileno())
         self._timeout = lock_wait + STALL_SECONDS
 

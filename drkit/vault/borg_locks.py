@@ -86,7 +86,8 @@ class WriterSignal:
 
 def _remove_locks(directory: Path, *, host_prefix: str) -> None:
     """Remove Borg's locks if each holder's host id has the prefix. Borg reports any lock that stays."""
-    exclusive, roster = directory / "lock.exclusive", directory / "lock.roster"
+    exclusive = directory / "lock.exclusive"
+    roster = directory / "lock.roster"
     with suppress(OSError, ValueError, TypeError, AttributeError):
         files = list(exclusive.glob("*"))
         holders = json.loads(roster.read_bytes() or "{}") if roster.exists() else {}

@@ -179,7 +179,8 @@ def _rebuild_damaged_cache(cache_class: Any, config_class: Any, lock_errors: tup
             cache.create()
             original_open(cache)
 
-    cache_class.open, config_class.exists = open_cache, exists
+    cache_class.open = open_cache
+    config_class.exists = exists
 
 
 def install_checks(command: str) -> None:

@@ -20,7 +20,8 @@ from drkit.vault.borg_command import BorgPaths
 from drkit.vault.guard import NONCES_PER_SECOND
 from drkit.vault.vault import Vault
 
-_NONCE, _TIMESTAMP = "nonce", "manifest-timestamp"
+_NONCE = "nonce"
+_TIMESTAMP = "manifest-timestamp"
 
 
 def repository_id_file(identity: str) -> Path:

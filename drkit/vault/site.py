@@ -176,7 +176,8 @@ def open_site(
         uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
         claim_name: whether to also become the owner of the name.
     """
-    started, file = time.monotonic(), find_config(config_file)
+    started = time.monotonic()
+    file = find_config(config_file)
     config = read_own_config(file, claim_name=claim_name)[0] if uses_records or claim_name else load_config(file)
     if lock_wait is not None:
         capped = {

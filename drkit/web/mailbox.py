@@ -62,9 +62,11 @@ class Mailbox:
     def ask(self, request: ConsoleRequest[R]) -> Answer[R]:
         """Return the last answer at once, and leave the request unless that is recent."""
         answer = self.read(request)
-        newest, limit = answer.at, request.max_age
+        newest = answer.at
+        limit = request.max_age
         if answer.failed_at:
-            newest, limit = answer.failed_at, min(_RETRY_SECONDS, limit)
+            newest = answer.failed_at
+            limit = min(_RETRY_SECONDS, limit)
         if answer.waiting_seconds is not None or (newest and 0 <= time.time() - newest.timestamp() < limit):
             return answer
         self.leave(request)
@@ -109,7 +111,8 @@ class Mailbox:
         Raises:
             ValueError: the masking has changed the format, because a secret is an ordinary word.
         """
-        path, document = self.directory.answers / request.file_name, mask_document(to_document(result))
+        path = self.directory.answers / request.file_name
+        document = mask_document(to_document(result))
         from_document(request.result_type(), document)
         state.write_durably(path, json.dumps(document))
         path.with_suffix(".error").unlink(missing_ok=True)

@@ -63,7 +63,9 @@ INOTIFY_LIMIT_FILE = Path("/proc/sys/fs/inotify/max_user_instances")
 RECOMMENDED_INOTIFY_LIMIT = 1024
 _PROC = Path("/proc")
 
-_INOTIFY_PER_SERVER, _INOTIFY_PER_AGENT, _INOTIFY_FOR_SERVICES = 32, 16, 4
+_INOTIFY_PER_SERVER = 32
+_INOTIFY_PER_AGENT = 16
+_INOTIFY_FOR_SERVICES = 4
 """An idle server uses 21 inotify instances and an idle agent 11. The remainder is for pods."""
 
 
@@ -214,7 +216,9 @@ def write_files(container: Container, files: Iterable[ContainerFile]) -> None:
         for file in files:
             content = file.content.encode()
             entry = tarfile.TarInfo(file.path.lstrip("/"))
-            entry.size, entry.mode, entry.mtime = len(content), file.mode, int(time.time())
+            entry.size = len(content)
+            entry.mode = file.mode
+            entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(content))
     container.put_archive("/", buffer.getvalue())
 
@@ -224,7 +228,9 @@ def upload_file(container: Container, path: str, source: Path) -> None:
 
     def blocks() -> Iterator[bytes]:
         entry = tarfile.TarInfo(path.lstrip("/"))
-        entry.size, entry.mode, entry.mtime = source.stat().st_size, 0o600, int(time.time())
+        entry.size = source.stat().st_size
+        entry.mode = 0o600
+        entry.mtime = int(time.time())
         yield entry.tobuf()
         with source.open("rb") as file:
             while block := file.read(_CHUNK_BYTES):
@@ -329,7 +335,8 @@ def check_inotify(spec: LabSpec) -> None:
     Raises:
         PreflightFailed: the limit is too low. The hint shows how to raise it.
     """
-    limit, used = int(INOTIFY_LIMIT_FILE.read_text()), inotify_in_use()
+    limit = int(INOTIFY_LIMIT_FILE.read_text())
+    used = inotify_in_use()
     if used + inotify_needed(spec) > limit:
         raise PreflightFailed(
             f"too few inotify instances: the limit is {limit}, root uses {used}, and this lab needs about"

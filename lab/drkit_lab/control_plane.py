@@ -72,7 +72,8 @@ class ControlPlane:
 
 class _Processes:
     def __init__(self, directory: Path, arguments: dict[str, list[str]]) -> None:
-        self._directory, self._arguments = directory, arguments
+        self._directory = directory
+        self._arguments = arguments
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
@@ -144,7 +145,8 @@ def _write_credentials(directory: Path) -> str:
     token = secrets.token_urlsafe(24)
     write_durably(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n')
     key = rsa.generate_private_key(65537, 2048)
-    pem, private = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    private = serialization.PrivateFormat.PKCS8
     write_durably(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()).decode())
     return token
 

@@ -25,7 +25,8 @@ MIN_API_VERSION = (1, 41)
 _TIMEOUT_SECONDS = 600
 """Per request. Importing a large image takes minutes."""
 
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 _FRAME_HEADER_BYTES = 8
 """The stream number, three padding bytes and the payload length."""
 

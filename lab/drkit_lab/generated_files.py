@@ -18,16 +18,24 @@ from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT, BORG, generat
 from drkit_lab.topology import BOX_PORT, DATABASE_PORT, ContainerRole, LabContainer, LabDatastore, LabTopology
 from drkit_lab.workload.artifacts import SITES
 
-PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN = "passphrase", "token", "database-password", "hcloud-token"
+PASSPHRASE = "passphrase"
+TOKEN = "token"
+DATABASE_PASSWORD = "database-password"
+HCLOUD_TOKEN = "hcloud-token"
 _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)
-NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY = "node-key", "box-append-only", "box-full-access", "box-volumes"
+NODE_KEY = "node-key"
+APPEND_KEY = "box-append-only"
+FULL_KEY = "box-full-access"
+VOLUME_KEY = "box-volumes"
 _KEYS = (NODE_KEY, APPEND_KEY, FULL_KEY, VOLUME_KEY)
 _CLUSTER_REPOSITORY = "k3s-cluster"
 NEXT_K3S = "k3s-next"
 """The second release of the stand-in for k3s, which a drill upgrades nodes to."""
 TARGET = "new-cluster"
 """The restore target in the lab's configuration."""
-SERVER_TYPE, IMAGE, LOCATION = "cax11" if platform.machine() == "aarch64" else "cx23", "debian-13", "nbg1"
+SERVER_TYPE = "cax11" if platform.machine() == "aarch64" else "cx23"
+IMAGE = "debian-13"
+LOCATION = "nbg1"
 """What the Hetzner API stand-in reports for the nodes. The type has their CPU architecture, as a restore requires."""
 
 

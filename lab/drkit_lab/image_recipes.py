@@ -145,7 +145,8 @@ def _layer_archive(programs: Sequence[tuple[str, Path]]) -> bytes:
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
         tmp = tarfile.TarInfo("tmp")
-        tmp.type, tmp.mode = tarfile.DIRTYPE, 0o1777
+        tmp.type = tarfile.DIRTYPE
+        tmp.mode = 0o1777
         archive.addfile(tmp)
         for name, path in programs:
             _add_file(archive, name.lstrip("/"), path.read_bytes(), 0o755)
@@ -154,5 +155,6 @@ def _layer_archive(programs: Sequence[tuple[str, Path]]) -> bytes:
 
 def _add_file(archive: tarfile.TarFile, name: str, content: bytes, mode: int) -> None:
     entry = tarfile.TarInfo(name)
-    entry.size, entry.mode = len(content), mode
+    entry.size = len(content)
+    entry.mode = mode
     archive.addfile(entry, io.BytesIO(content))

@@ -63,7 +63,10 @@ class LabProvider:
     name = "lab"
 
     def __init__(self, engine: DockerClient, lab: str, reporter: Reporter, images: Path | None = None) -> None:
-        self._engine, self._name, self._reporter, self._images = engine, lab, reporter, images
+        self._engine = engine
+        self._name = lab
+        self._reporter = reporter
+        self._images = images
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
         with _open_lab(self._engine, self._name) as lab:
@@ -301,7 +304,8 @@ class LabProvider:
             originals = current.before.get(restore_id)
             if originals is None:
                 return
-            records, ttls = dict(current.records), dict(current.ttls)
+            records = dict(current.records)
+            ttls = dict(current.ttls)
             for name, original in originals.items():
                 records.pop(name, None)
                 ttls.pop(name, None)
@@ -350,7 +354,8 @@ class LabPower:
     name = "the lab"
 
     def __init__(self, engine: DockerClient, lab: str) -> None:
-        self._engine, self._lab = engine, lab
+        self._engine = engine
+        self._lab = lab
 
     def has_server(self, server: str) -> bool:
         with _open_lab(self._engine, self._lab) as lab:

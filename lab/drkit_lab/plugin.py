@@ -29,7 +29,8 @@ class LabPlugin(ProviderPlugin):
     def create_provider(self, cluster: str, reporter: Reporter) -> Provider:
         from drkit_lab.practice import find_workload_archive  # noqa: PLC0415 - slow to import
 
-        engine, lab = docker_engine.connect(), _find_lab(cluster)
+        engine = docker_engine.connect()
+        lab = _find_lab(cluster)
         images = find_workload_archive(engine, lab, reporter) if containers.find_lab(engine, lab) else None
         return LabProvider(engine, lab, reporter, images)
 

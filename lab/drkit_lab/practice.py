@@ -29,7 +29,8 @@ def run_shell(engine: DockerClient, name: str, reporter: Reporter) -> int:
     """Run the user's shell in the lab's directory, with the lab as its Hetzner project. Return its exit code."""
     with _serving(engine, name, reporter, find_workload_archive(engine, name, reporter)) as variables:
         reporter.note(f"in this shell, Hetzner's API is the lab {name}; cause a disaster with: drkit lab lose")
-        shell, directory = os.environ.get("SHELL") or "sh", _find_files(engine, name).directory
+        shell = os.environ.get("SHELL") or "sh"
+        directory = _find_files(engine, name).directory
         return subprocess.run([shell], cwd=directory, env={**os.environ, **variables}, check=False).returncode
 
 

@@ -78,7 +78,8 @@ def rehearse(
         DrkitError: a command failed, documents are missing, or a site is unhealthy.
     """
     lab = lifecycle.up(engine, spec, reporter, workload=not _is_deployed(engine, spec.name))
-    files, sites = locate_lab_files(spec.name), _site_clients(lab)
+    files = locate_lab_files(spec.name)
+    sites = _site_clients(lab)
     with reporter.task("writing documents"):
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
     archive = artifacts.save_archive(sorted(prepare_images(engine, files, reporter)))
@@ -296,7 +297,8 @@ def account_for_writes(writes: Sequence[AttemptedWrite], recovered: Collection[s
         raise DrkitError("the drill is invalid: writes were acknowledged for less than a minute")
     newest = max((at for key, at in times.items() if key in recovered), default=min(times.values()))
     lost = [at for key, at in times.items() if key not in recovered]
-    gaps, seconds = sum(at < newest for at in lost), max(times.values()) - newest
+    gaps = sum(at < newest for at in lost)
+    seconds = max(times.values()) - newest
     return {
         "acknowledged": len(times),
         "recovered": len(times) - len(lost),

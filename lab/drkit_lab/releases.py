@@ -122,7 +122,8 @@ def operator_from_environment() -> RealOperator | None:
     Raises:
         PreflightFailed: only one of the variables is set, or the manifest does not match the image.
     """
-    manifest, image = os.environ.get(MANIFEST_VARIABLE), os.environ.get(IMAGE_VARIABLE)
+    manifest = os.environ.get(MANIFEST_VARIABLE)
+    image = os.environ.get(IMAGE_VARIABLE)
     if not manifest and not image:
         return None
     if not manifest or not image:

@@ -42,7 +42,8 @@ TTL_SECONDS = 10
 """Short, so that a rehearsed move to another load balancer is seen within seconds."""
 
 _QUERY_TIMEOUT_SECONDS = 5.0
-_TYPE_A, _CLASS_IN = 1, 1
+_TYPE_A = 1
+_CLASS_IN = 1
 _MAX_RESPONSE_BYTES = 512
 
 
@@ -164,7 +165,9 @@ def parse_health(statistics: str) -> dict[tuple[str, int], bool]:
     """
     healthy = {}
     for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
-        section, name, status = row["pxname"], row["svname"], row["status"]
+        section = row["pxname"]
+        name = row["svname"]
+        status = row["status"]
         if section.startswith("port-") and name not in {"FRONTEND", "BACKEND"} and row["check_status"] != "INI":
             healthy[name, int(section.removeprefix("port-"))] = status.startswith("UP")
     return healthy

@@ -91,7 +91,8 @@ def find_member(engine: DockerClient, lab: LabTopology, member: str) -> Containe
 
 def list_restored_nodes(engine: DockerClient, lab: LabTopology) -> dict[str, Container]:
     """Return the nodes that were added to a lab, by their current name."""
-    prefix, original = docker_name(lab.spec.name, ""), {node.address for node in lab.nodes}
+    prefix = docker_name(lab.spec.name, "")
+    original = {node.address for node in lab.nodes}
     return {
         str(container.name).removeprefix(prefix): container
         for container in containers.list_members(engine, lab.spec.name)
@@ -111,7 +112,8 @@ def create_node(engine: DockerClient, lab: LabTopology, node: ExtraNode, reporte
     image, capabilities = _node_image_and_capabilities(engine, lab, reporter)
     archive = node.images
     if archive is not None and image_exists(engine, preloaded_tag(image, archive)):
-        image, archive = preloaded_tag(image, archive), None
+        image = preloaded_tag(image, archive)
+        archive = None
     # Keep other threads and processes from choosing the same address.
     with _thread_lock, _lock_addresses(lab):
         address = node.address or find_free_address(engine, lab)

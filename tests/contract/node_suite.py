@@ -177,7 +177,8 @@ class NodeSuite:
 
     @pytest.mark.parametrize("size", [100_000, 300_000, 5_000_000])
     def test_send_with_wrong_size_or_digest_keeps_the_old_file(self, node: Node, directory: str, size: int) -> None:
-        path, content = f"{directory}/file", os.urandom(300_000)
+        path = f"{directory}/file"
+        content = os.urandom(300_000)
         node.write(path, b"old", mode=0o600)
         expected = digest(content[:-1] + bytes([content[-1] ^ 1])) if size == len(content) else digest(content)
         with pytest.raises(SourceFailed):

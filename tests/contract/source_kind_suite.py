@@ -77,13 +77,12 @@ class FaultySource:
     """A real source with one of ``FAULTS``."""
 
     def __init__(self, source: Source, fault: str) -> None:
-        self._source, self._fault = source, fault
-        self.name, self.kind, self.vaults, self.file_name = (
-            f"{source.kind}/{fault}",
-            source.kind,
-            source.vaults,
-            source.file_name,
-        )
+        self._source = source
+        self._fault = fault
+        self.name = f"{source.kind}/{fault}"
+        self.kind = source.kind
+        self.vaults = source.vaults
+        self.file_name = source.file_name
 
     def _hang_in(self, phase: str) -> None:
         if self._fault == phase:

@@ -105,7 +105,8 @@ def test_awkward_sql_server_comes_back(pod: CommandPod, tmp_path: Path, preset: 
     pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
     with sql_server(pod, preset, tmp_path / "old"):
         sql(AWKWARD + STRICT)
-        before, entry = sql(STATE), pod.back_up(preset=preset)
+        before = sql(STATE)
+        entry = pod.back_up(preset=preset)
     assert "the view app.forgotten is left out" in str(entry.details["warnings"])
     assert "rounds `app`.`orders`.`weight`" in str(entry.details["warnings"])
     verified = pod.verify(entry)
@@ -149,7 +150,8 @@ def test_refused_sql_items_are_named_and_the_rest_is_restored(pod: CommandPod, t
 
 @pytest.mark.parametrize("preset", ["mariadb", pytest.param("mysql", marks=pytest.mark.hours)])
 def test_sql_credentials_are_found(pod: CommandPod, tmp_path: Path, preset: str) -> None:
-    sql, file = partial(run_sql, pod, preset), tmp_path / "password"
+    sql = partial(run_sql, pod, preset)
+    file = tmp_path / "password"
     file.write_text(PASSWORD)
     with sql_server(pod, preset, tmp_path / "data"):
         sql("""CREATE DATABASE app; CREATE TABLE app.t SELECT 1; CREATE DATABASE other; CREATE TABLE other.t SELECT 1;
@@ -233,12 +235,14 @@ def test_redis_credentials_are_found(pod: CommandPod, tmp_path: Path) -> None:
             ({}, ["--requirepass s3cret"]),
             ({}, [f"{tmp_path}/own.conf"]),
         ):
-            pod.env, container["args"] = plain | variables, arguments
+            pod.env = plain | variables
+            container["args"] = arguments
             assert "s3cret" not in str([pod.back_up(preset="redis").details, pod.commands])
 
 
 def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Path) -> None:
-    key, port = make_certificate(pod), str(free_port())
+    key = make_certificate(pod)
+    port = str(free_port())
     options = ["--port", "0", "--tls-port", port, "--tls-cert-file", key, "--tls-key-file", key]
     options += ["--tls-ca-cert-file", key, "--tls-replication", "yes", "--tls-auth-clients", "no"]
     options += ["--user", "default", "off", "--user", "app", "on", ">pw", "~*", "+@all"]
@@ -257,7 +261,8 @@ def test_redis_with_tls_and_an_acl_user_comes_back(pod: CommandPod, tmp_path: Pa
 
 @pytest.mark.parametrize("place", ["file", pytest.param("flags", marks=pytest.mark.hours)])
 def test_mongodb_that_requires_tls_comes_back(pod: CommandPod, tmp_path: Path, place: str) -> None:
-    key, data = make_certificate(pod), tmp_path / "data"
+    key = make_certificate(pod)
+    data = tmp_path / "data"
     with mongo_server(pod, data, replica_set=False) as login:
         pod.run("mongoimport", *login, "--writeConcern={w:1,j:true}", stdin='{"_id":1}')
     tls = f"  tls:\n    mode: requireTLS\n    certificateKeyFile: {key} # own\n    CAFile: {key}\n"

@@ -142,7 +142,8 @@ def machine(
     postgres: LabPostgres,
     small_database: str,
 ) -> Machine:
-    (api, host), identity = new_cluster, pyrage.x25519.Identity.generate()
+    (api, host) = new_cluster
+    identity = pyrage.x25519.Identity.generate()
     other_key = host.key.with_suffix(".pub").read_text().strip()
     files = {
         "drkit.yaml": CONFIG.format(
@@ -163,10 +164,12 @@ def machine(
 
 
 def test_configuration_is_switched_once_and_can_be_reverted(machine: Machine) -> None:
-    before, history = load_config(machine.file), machine.finish_restore()
+    before = load_config(machine.file)
+    history = machine.finish_restore()
     switch_config(machine.file, history)
     config = load_config(machine.file)
-    ssh, kubeconfig = config.cluster.ssh, config.cluster.kubeconfig
+    ssh = config.cluster.ssh
+    kubeconfig = config.cluster.kubeconfig
     assert [(server.name, server.address) for server in config.cluster.servers] == [(NEW, "127.0.0.1")]
     assert config.targets["production"].servers == config.cluster.servers
     assert (config.drills.watchdog, config.drills.address) == ("127.0.0.1", "192.0.2.9")
@@ -252,7 +255,8 @@ def test_blank_machine_protects_the_new_cluster(
     shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
     drkit("backup")
     drkit("keys", "export", "--to", "escrow.age")
-    bundle, identity = Path("escrow.age").absolute(), Path("escrow-key").absolute()
+    bundle = Path("escrow.age").absolute()
+    identity = Path("escrow-key").absolute()
     Path("passphrase").unlink()
     with TemporaryDirectory(dir="/var/tmp") as home, TemporaryDirectory(dir="/dev/shm") as memory:
         machine.use_home(Path(home))

@@ -113,7 +113,8 @@ def test_prune_frees_space_with_its_own_key(append_only: AppendOnlySite) -> None
 
 
 def test_deleted_point_stops_prune_and_the_runbook_recovers_it(append_only: AppendOnlySite) -> None:
-    older, point = append_only.backup(), append_only.backup()
+    older = append_only.backup()
+    point = append_only.backup()
     last = int((append_only.repository / "transactions").read_text().splitlines()[-1].split()[1].rstrip(","))
     archives = append_only.archives(point)
     append_only.delete(*archives)
@@ -171,7 +172,8 @@ def test_forged_descriptor_with_a_genuine_summary_stops_prune(append_only: Appen
 
 @pytest.mark.hours
 def test_accepted_loss_no_longer_stops_prune(append_only: AppendOnlySite) -> None:
-    first, second = append_only.backup(), append_only.backup()
+    first = append_only.backup()
+    second = append_only.backup()
     (archive,) = [name for name in append_only.archives(second) if "small-sources" in name]
     append_only.delete(archive)
     assert f"{archive} is missing" in append_only.assert_prune_refuses()

@@ -156,7 +156,8 @@ def _strip_server_fields(metadata: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("case", [case for case in CASES if case.rule in COMMAND_RULES], ids=lambda case: case.rule)
 def test_suggested_commands_resolve_the_finding(cluster: Plane, case: Case) -> None:
-    faulty, kind = broken_cluster(case), COMMAND_RULES[case.rule]
+    faulty = broken_cluster(case)
+    kind = COMMAND_RULES[case.rule]
     create_objects(cluster, list(faulty.objects(kind)))
     for finding in rule_findings(faulty, case.rule):
         for line in finding.fix.commands:

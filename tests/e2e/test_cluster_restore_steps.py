@@ -108,7 +108,8 @@ def new_cluster() -> Iterator[Plane]:
 @contextmanager
 def step_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[StepRunner]:
     """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
-    digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
+    digest = hashlib.sha256(exported.archive).hexdigest()
+    size = len(exported.archive)
     entry = SourceEntry(
         name="manifests",
         kind="manifests",
@@ -186,7 +187,8 @@ def test_missing_object_is_named_and_changed_object_warns(
 
 def operator() -> list[Object]:
     """Return a Deployment that counts as an operator because of its cluster-wide permissions."""
-    definition, rbac = sample_objects.definition("late"), "rbac.authorization.k8s.io"
+    definition = sample_objects.definition("late")
+    rbac = "rbac.authorization.k8s.io"
     rules = [{"apiGroups": [definition["spec"]["group"]], "resources": ["*"], "verbs": ["*"]}]
     subjects = [{"kind": "ServiceAccount", "name": "default", "namespace": "shop"}]
     role = {"apiGroup": rbac, "kind": "ClusterRole", "name": "late"}
@@ -273,7 +275,8 @@ def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane)
 
 def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Plane) -> None:
     route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
-    api, notes = connect(new_cluster.running.access, FAIL_FAST_LIMITS), list[str]()
+    api = connect(new_cluster.running.access, FAIL_FAST_LIMITS)
+    notes = list[str]()
     call = cast(
         "Any", SimpleNamespace(context=SimpleNamespace(restore_id="20260301T040000Z-abcdef"), note=notes.append)
     )

@@ -140,11 +140,10 @@ def secret_data(lab: Lab) -> dict[str, Any]:
 
 
 def test_cluster_is_restored_although_every_step_is_killed(step_runner: StepRunner, lab_user: LabUser) -> None:
-    pair, lab = step_runner.pair, step_runner.pair.lab
-    original_secrets, volumes = (
-        secret_data(lab),
-        {claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE)},
-    )
+    pair = step_runner.pair
+    lab = step_runner.pair.lab
+    original_secrets = secret_data(lab)
+    volumes = {claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE)}
     assert len(original_secrets) == 3
 
     def saved_spec() -> object:

@@ -210,7 +210,8 @@ def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Pat
     for name, target in programs.items():
         (tmp_path / name).symlink_to(str(target))
     pod.env["PATH"] = str(tmp_path)
-    path, done = tmp_path / "app's data.db", threading.Event()
+    path = tmp_path / "app's data.db"
+    done = threading.Event()
     with closing(sqlite3.connect(path, check_same_thread=False, timeout=60)) as app:
         app.create_collation("own", lambda left, right: (left > right) - (left < right))
         app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE a (x); CREATE TABLE b (x TEXT COLLATE own UNIQUE)")

@@ -74,7 +74,8 @@ def page(browser: Browser, zone: ZoneInfo) -> Iterator[Page]:
     """Yield a page that must run no foreign script, and must not try to load anything that its policy forbids."""
     context = browser.new_context(timezone_id=zone.key, permissions=["clipboard-read", "clipboard-write"])
     context.set_default_timeout(TIMEOUT_MS)
-    opened, problems = context.new_page(), list[str]()
+    opened = context.new_page()
+    problems = list[str]()
     opened.on("dialog", lambda dialog: problems.append(dialog.message))
     opened.on("pageerror", lambda error: problems.append(error.message))
     opened.on("console", lambda message: problems.extend([message.text] * ("Security Policy" in message.text)))
@@ -188,7 +189,8 @@ def api(site: Site, shop: str) -> Iterator[MemoryApi]:
             "configmaps": [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta, "data": {}}],
         }
         for name, objects in ((name, objects) for name, objects in kinds.items() if objects and "cnpg" not in name):
-            (plural, _, group), version = name.partition("."), objects[0]["apiVersion"].rpartition("/")[2]
+            (plural, _, group) = name.partition(".")
+            version = objects[0]["apiVersion"].rpartition("/")[2]
             kind = resource(
                 plural, objects[0]["kind"], group, version, namespaced="namespace" in objects[0]["metadata"]
             )
@@ -239,7 +241,8 @@ def make_history(site: Site, api: MemoryApi) -> list[str]:
 
 
 def test_every_page_is_accessible_and_shows_names_as_text_and_no_values(site: Site, api: MemoryApi, page: Page) -> None:
-    addresses, texts = make_history(site, api), {}
+    addresses = make_history(site, api)
+    texts = {}
     with running_console(site) as console:
         page.goto(console.link)
         for address in addresses:  # the worker answers these while the browser checks the first pages
@@ -288,10 +291,12 @@ def require_every_field_is_escaped(path: Path, addresses: list[str]) -> None:
     """Put markup into each text of each answer that accepts any text, and render the pages again."""
     directory = ConsoleDirectory(path)
     app = create_app(ServerSettings(cluster=HOSTILE, directory=path))
-    app.testing, client = True, app.test_client()
+    app.testing = True
+    client = app.test_client()
     client.get(f"/login?token={issue_token(directory)}")
     for file in directory.answers.glob("*.json"):
-        document, declared = json.loads(file.read_text()), KNOWN_REQUESTS[file.name.partition(".")[0]].result_type()
+        document = json.loads(file.read_text())
+        declared = KNOWN_REQUESTS[file.name.partition(".")[0]].result_type()
         for field in sorted(field_names(document)):
             try:
                 from_document(declared, changed := with_markup(document, field))
@@ -300,7 +305,8 @@ def require_every_field_is_escaped(path: Path, addresses: list[str]) -> None:
             document = changed
         file.write_text(json.dumps(document))
     for address in addresses:
-        response, parser = client.get(address), _Markup()
+        response = client.get(address)
+        parser = _Markup()
         parser.feed(response.text)
         assert (response.status_code, parser.found) == (200, []), address
         assert response.text.count("onerror") > 1, address

@@ -72,10 +72,8 @@ def copy_findings(site: Site) -> list[str]:
 def test_the_guide_then_a_restore_without_the_vault(
     site: Site, small_database: str, absent_database: Callable[..., str], bucket: S3Bucket
 ) -> None:
-    page, target = (
-        fill_in(guide("copies"), {"https://s3.eu-central-003.backblazeb2.com/my-bucket": bucket.url}),
-        absent_database(),
-    )
+    page = fill_in(guide("copies"), {"https://s3.eu-central-003.backblazeb2.com/my-bucket": bucket.url})
+    target = absent_database()
     escrow = "escrow: {recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]}\n"
     site.write({"shop": small_database}, targets={"shop": target}, extra_yaml=escrow + page.settings[0])
     site.environment |= {"S3_ACCESS_KEY": bucket.server.access_key, "S3_SECRET_KEY": bucket.server.secret_key}
@@ -135,7 +133,8 @@ def test_a_volume_continues_after_interruptions_and_comes_back_with_its_metadata
         volume.configure(copies={"offsite": bucket.settings(tmp_path, url=url, volumes=True)})
         create_unusual_files(volume.root)
         (volume.root / "large").write_bytes(os.urandom(2 * PIECE_BYTES))
-        expected, digest = snapshot(volume.root), (volume.root / "large").read_bytes()
+        expected = snapshot(volume.root)
+        digest = (volume.root / "large").read_bytes()
         volume.back_up()
 
         proxy.cut_after(PIECE_BYTES + PIECE_BYTES // 4)
@@ -378,7 +377,8 @@ def test_every_kind_of_source_is_verified_from_the_copy_alone(
 ) -> None:
     monkeypatch.setenv("UNUSED", PASSPHRASE)
     with every_kind(tmp_path, postgres, database(), "unused") as world:
-        file, copies = world.site.file, {"offsite": bucket.settings(tmp_path, volumes=True)}
+        file = world.site.file
+        copies = {"offsite": bucket.settings(tmp_path, volumes=True)}
         file.write_text(json.dumps({**json.loads(file.read_text()), "copies": copies}))
         site = open_site(file)
         create_point(site, world.sources(), SystemClock(), PlainReporter())

@@ -29,7 +29,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.hours
 cluster = test_init_to_safe.cluster
 
-PODS, WEB = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments/web"
+PODS = "/api/v1/namespaces/default/pods"
+WEB = "/apis/apps/v1/namespaces/default/deployments/web"
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/drkit"
 UNDO = ("undo", "default/db", "--confirm", "k3s")
 KILLED_DRKIT = """

@@ -120,7 +120,8 @@ def test_owner_restores_into_a_prepared_database(
 def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
     old_server.create("create table item as select 1")
     new_server.create(options="owner shop")
-    backup, access = back_up(old_server.access(), tmp_path), new_server.access(user="shop")
+    backup = back_up(old_server.access(), tmp_path)
+    access = new_server.access(user="shop")
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
     assert restore_roles.create_roles(backup.target(access).destination, script, None, refused.append) == []
@@ -154,7 +155,8 @@ def bound_extension(old_server: CaseServer) -> Iterator[str]:
         Path(old_server.sql("select setting from pg_config where name = 'SHAREDIR'", "postgres")[0][0]) / "extension"
     )
     name = f"drkit_test_{old_server.postgres.port}"
-    control, script = directory / f"{name}.control", directory / f"{name}--1.sql"
+    control = directory / f"{name}.control"
+    script = directory / f"{name}--1.sql"
     try:
         script.write_text(f"""do $$ begin
             if current_database() <> '{NAME}' then raise 'can only create extension in database {NAME}'; end if; end $$;
@@ -224,7 +226,8 @@ def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
     empty = new_server.sql(SCHEMA)
     if not exists:
         new_server.clear()
-    backup, access = back_up(old_server.access(route), tmp_path), new_server.access(route)
+    backup = back_up(old_server.access(route), tmp_path)
+    access = new_server.access(route)
     with pytest.raises(RestoreFailed, match="refused foreign key"):
         backup.load(access, strict=True)
     assert new_server.sql(SCHEMA) == empty if exists else new_server.databases() == []
@@ -317,7 +320,8 @@ def test_other_roles_cannot_use_the_staging_database(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path
 ) -> None:
     old_server.create(f"{INVOICES} create table job as select 'shop'::regrole")
-    backup, staging = back_up(old_server.access(), tmp_path), staging_name(NAME)
+    backup = back_up(old_server.access(), tmp_path)
+    staging = staging_name(NAME)
     assert "shop" in backup.entry.details["roles"]
     new_server.clear()
     new_server.sql(f"create database {staging} owner shop", "postgres")

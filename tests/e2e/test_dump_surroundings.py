@@ -202,7 +202,8 @@ def test_role_that_may_only_create_roles_restores_logins_and_privileges(
         create table c (id int primary key); grant select on a to absent, clerk""",
         "owner shop",
     )
-    backup, access = back_up(source.access(), tmp_path), target.access(user="shop")
+    backup = back_up(source.access(), tmp_path)
+    access = target.access(user="shop")
     backup.entry.details["roles"].remove("absent")
     target.sql("alter role shop createdb createrole; grant pg_read_all_settings to shop with admin option", "postgres")
     create_roles(source, backup, access)

@@ -59,7 +59,8 @@ def test_a_copy_offers_only_what_is_left_of_it(
     monkeypatch.setitem(KINDS, Notes.name, Notes(tmp_path))
     with volume_site(tmp_path) as volume:
         volume.configure(copies={"offsite": bucket.settings(tmp_path, volumes=True)})
-        site, note = volume.site, volume.root / "file"
+        site = volume.site
+        note = volume.root / "file"
         note.write_text("content")
         sources: list[Source] = [volume.cluster.source(volume.node), NoteSource(NOTE, note)]
         old = create_point(site, sources, SystemClock(), PlainReporter()).descriptor.id

@@ -83,7 +83,8 @@ def start_etcd(cluster: SmallCluster, addresses: Mapping[str, str]) -> dict[str,
     pki = [ContainerFile(f"{PKI}/{name}", (cluster.site.path / name).read_text()) for name in ("ca.crt", "crt", "key")]
     members = ",".join(f"{name}=https://{address}:2380" for name, address in addresses.items())
     for name, address in addresses.items():
-        host, unit = find_container(cluster, name), _UNIT.format(name=name, address=address, members=members, pki=PKI)
+        host = find_container(cluster, name)
+        unit = _UNIT.format(name=name, address=address, members=members, pki=PKI)
         containers.write_files(host, [*pki, ContainerFile("/etc/systemd/system/etcd.service", unit)])
         run_in(host, "cp /opt/etcd/usr/bin/etcd* /usr/bin && systemctl enable --now --no-block etcd")
     containers.write_files(find_container(cluster, "server-1"), pki)
@@ -122,7 +123,8 @@ def test_etcd_inside_wireguard_is_restored_on_spare_hosts(
         cluster.backup()
         cluster.destroy_nodes()
 
-        names, file = ("spare-1", "spare-2", "store-1", "store-2", "store-3"), site.path / KNOWN_HOSTS
+        names = ("spare-1", "spare-2", "store-1", "store-2", "store-3")
+        file = site.path / KNOWN_HOSTS
         with spare_machines(docker_engine, cluster.topology, cluster.lab, file, names, workload=False) as addresses:
             old.close()  # only now, so that no spare has an old address
             spares = [{"name": name, "address": address} for name, address in zip(names, addresses, strict=True)]
@@ -171,12 +173,15 @@ def test_etcd_hosts_are_created_adopted_and_drilled(lab_user: LabUser, docker_en
         reinstall_k3s(empty, {"server-1": server, "agent-1": {}, "agent-2": {}})
         cluster = replace(empty, lab=lab_user.run("up", "--workload", *shape, "--json", name=empty.lab["name"]).json())
         trust_etcd_hosts(cluster)
-        config, name = Path(cluster.lab["config"]), cluster.lab["name"]
+        config = Path(cluster.lab["config"])
+        name = cluster.lab["name"]
         update_config(config, {("cluster", "etcd"): hosts, ("cluster", "token"): {"file": HCLOUD_TOKEN}})
-        page, key = (cluster.lab["load_balancer"]["address"], f"docfast.{cluster.topology.zone}"), uuid.uuid4().hex
+        page = (cluster.lab["load_balancer"]["address"], f"docfast.{cluster.topology.zone}")
+        key = uuid.uuid4().hex
         until(lambda: request_document(*page, key, "before the loss").strip() == key, 60, 0.5)
 
-        token, images = LabFiles(config.parent).secret(HCLOUD_TOKEN), workload_images(docker_engine, cluster.lab)
+        token = LabFiles(config.parent).secret(HCLOUD_TOKEN)
+        images = workload_images(docker_engine, cluster.lab)
         with serve_lab_api(docker_engine, name, token, RecordingReporter(), images, with_restored=True) as api:
             run_drkit(lab_user, cluster, api.endpoint, "backup")
             for lost in client(api).servers.get_all():

@@ -96,7 +96,8 @@ def cluster_section(lab: Lab, **settings: Any) -> dict[str, Any]:
 def test_databases(
     reader: Reader, postgres: LabPostgres, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    page, target = guide("databases"), absent_database()
+    page = guide("databases")
+    target = absent_database()
     reader.configure(page.settings[0])
     reader.environment |= {"SHOP_DSN": postgres.address(small_database), "SPARE_DSN": postgres.address(target)}
     reader.run_example(page)
@@ -176,7 +177,8 @@ def application(lab: Lab, image: str, name: str, script: str, *, claim: bool = F
 @pytest.fixture(scope="module")
 def image(workload: Lab, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return an image with MariaDB and SQLite that the node agent-1 has."""
-    name, archive = build_image(docker_engine), tmp_path_factory.mktemp("image") / "image.tar"
+    name = build_image(docker_engine)
+    archive = tmp_path_factory.mktemp("image") / "image.tar"
     subprocess.run(["docker", "save", "--output", archive, name], check=True)
     artifacts._import_archive(
         next(node["container"] for node in workload["nodes"] if node["name"] == "agent-1"), archive
@@ -186,7 +188,8 @@ def image(workload: Lab, docker_engine: DockerClient, tmp_path_factory: pytest.T
 
 
 def test_volumes(cluster_owner: Reader, workload: Lab, image: str) -> None:
-    page, script = guide("volumes"), "echo a >/config/photo.jpg; touch /tmp/ready; sleep infinity"
+    page = guide("volumes")
+    script = "echo a >/config/photo.jpg; touch /tmp/ready; sleep infinity"
     cluster_owner.configure(cluster_section(workload), page.settings[0])
     with (
         application(workload, image, "docfast/uploads", script, claim=True),
@@ -215,7 +218,8 @@ def test_other_databases(cluster_owner: Reader, workload: Lab, image: str) -> No
 
 
 def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:
-    page, database = guide("point-in-time-recovery"), ("-n", "postgres", "clusters.postgresql.cnpg.io/main-db")
+    page = guide("point-in-time-recovery")
+    database = ("-n", "postgres", "clusters.postgresql.cnpg.io/main-db")
     recipient = cluster_owner.run("ssh-keygen -y -f ~/.ssh/id_ed25519").strip()
     sections = cluster_section(workload) | {"escrow": {"recipients": [recipient]}}
     cluster_owner.configure(sections)
@@ -280,7 +284,8 @@ def test_restore(
     """The example needs a cluster that is lost, so it cannot use the shared lab."""
     name = f"{lab_user.prefix}-lost"
     lab = lab_user.run("up", "--servers", "1", "--agents", "1", "--workload", "--json", name=name).json()
-    files, topology = Path(lab["config"]).parent, running_lab.require_lab(docker_engine, name)
+    files = Path(lab["config"]).parent
+    topology = running_lab.require_lab(docker_engine, name)
     token = (files / HCLOUD_TOKEN).read_text().strip()
     images = workload_images(docker_engine, lab)
     monkeypatch.setenv("XDG_STATE_HOME", lab_user.env()["XDG_STATE_HOME"])

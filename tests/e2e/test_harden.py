@@ -31,9 +31,12 @@ faults: [{fault: upgrade-k3s, on: {node: control-plane}, after: 1s, duration: 20
 invariants: [patches kept]
 """
 K3S = "/usr/local/bin/k3s"
-OLD_RELEASE, NEW_RELEASE = "v1.34.3+standin", "v1.34.3+standin2"
-DECLARED_PERIOD, PACKAGED_PERIOD = 5, 2
-EXCEEDED, INVALID = 20, 22
+OLD_RELEASE = "v1.34.3+standin"
+NEW_RELEASE = "v1.34.3+standin2"
+DECLARED_PERIOD = 5
+PACKAGED_PERIOD = 2
+EXCEEDED = 20
+INVALID = 22
 """Exit codes of ``drkit drill``."""
 PATCH = f"""
 patches:
@@ -51,7 +54,8 @@ class Hardener:
     """A wrapper that runs ``drkit harden`` with a copy of the lab's configuration."""
 
     def __init__(self, lab: Lab, user: LabUser) -> None:
-        self.lab, self._user = lab, user
+        self.lab = lab
+        self._user = user
         self.file = Path(lab["config"]).with_name("harden.yaml")
 
     def declare(self, patches: str) -> None:

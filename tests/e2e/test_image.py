@@ -76,7 +76,8 @@ def test_image_has_every_postgresql_that_its_base_offers() -> None:
 @pytest.fixture
 def foreign_server() -> Iterator[tuple[str, Any]]:
     """Yield the address and the container of Debian's PostgreSQL for the other architecture."""
-    image, port = build_image(OTHER_MACHINE), free_port()
+    image = build_image(OTHER_MACHINE)
+    port = free_port()
     container = connect().containers.run(
         image, ["bash", "-ec", _SERVER, str(port)], entrypoint=["tini", "--"], network_mode="host", detach=True
     )
@@ -102,7 +103,8 @@ def test_wal_of_the_other_architecture_is_recovered(foreign_server: tuple[str, A
         stack.callback(archiver.kill)
         source.execute(_INSERT, [501, 2500])
         source.execute("update notes set note = upper(note) where id % 3 = 0; delete from notes where id % 10 = 0")
-        rows, found = source.execute(_ROWS).fetchall(), _search(source)
+        rows = source.execute(_ROWS).fetchall()
+        found = _search(source)
         ((lsn,),) = source.execute("select pg_current_wal_lsn()")
         archived = "select from pg_replication_slots where restart_lsn >= %s"
         until(lambda: source.execute(archived, [lsn]).rowcount, 600, 1)

@@ -61,7 +61,8 @@ def open_new_bundle() -> None:
 
 
 def add_claim(cluster: Plane, name: str, path: Path, **spec: str) -> None:
-    size, access = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"], **spec}
+    size = {"storage": "1Gi"}
+    access = {"accessModes": ["ReadWriteOnce"], **spec}
     volume = {"capacity": size, "hostPath": {"path": str(path)}, "claimRef": {"namespace": "default", "name": name}}
     claim = {"resources": {"requests": size}, "volumeName": name}
     cluster.api.create("/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": access | volume})
@@ -108,13 +109,15 @@ def test_cluster_at_hetzner(
     monkeypatch.setenv("HCLOUD_TOKEN", api.read_only_token)
     assert "Read & Write" in drkit(*INIT, expect=16).stderr
     monkeypatch.setenv("HCLOUD_TOKEN", api.token)
-    output, file = drkit(*INIT).output, find_config(None)
+    output = drkit(*INIT).output
+    file = find_config(None)
     for variable in ("HCLOUD_TOKEN", "NOTIFY_URL", "PING_URL"):
         assert os.environ[variable] not in output + file.read_text()
         monkeypatch.delenv(variable)
     assert list(risks()) == ["escrow", "escrow/key"]
     take_escrow_away()
-    text, again = file.read_text(), drkit(*INIT).stdout
+    text = file.read_text()
+    again = drkit(*INIT).stdout
     assert "k3s: SAFE" in again
     assert "volumes/default/pages" in again
     assert ("backed up as" in again, file.read_text()) == (False, text)

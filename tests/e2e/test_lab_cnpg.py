@@ -209,7 +209,8 @@ def test_existing_app_secret_is_kept_and_superuser_secret_is_generated(cnpg_lab:
 def test_deleted_replica_is_recreated_on_its_volume(cnpg_lab: Lab) -> None:
     primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
     replica = ({"pair-1", "pair-2"} - {primary}).pop()
-    claim, pod = get_object(cnpg_lab, "pvc", replica, NAMESPACE), get_object(cnpg_lab, "pod", replica, NAMESPACE)
+    claim = get_object(cnpg_lab, "pvc", replica, NAMESPACE)
+    pod = get_object(cnpg_lab, "pod", replica, NAMESPACE)
     assert claim is not None
     assert pod is not None
     psql(cnpg_lab, primary, NAMESPACE, "shop", "create table if not exists before_deletion ()")

@@ -74,7 +74,8 @@ def test_generated_configuration_reaches_the_storage_box(lab: Lab, site: Site) -
 @pytest.mark.parametrize("key", ["append_only_key", "full_access_key"])
 def test_keys_allow_no_shell_sftp_or_forwarding(lab: Lab, key: str) -> None:
     user = lab["box"]["accounts"][0]["user"]
-    known_hosts, destination = lab["ssh"]["known_hosts"], f"{user}@{lab['box']['address']}"
+    known_hosts = lab["ssh"]["known_hosts"]
+    destination = f"{user}@{lab['box']['address']}"
     for command in ([], ["id"], ["sh", "-c", "id"], ["cat", "/etc/passwd"]):
         result = run_ssh(lab["box"][key], known_hosts, destination, *command, port=lab["box"]["port"])
         assert "uid=" not in result.out
@@ -102,7 +103,8 @@ def test_sub_account_cannot_access_another_home(lab: Lab, site: Site) -> None:
 def test_only_the_full_access_key_frees_space(
     lab: Lab, site: Site, docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    url, name = f"{lab['box']['url']}appended", "appended"
+    url = f"{lab['box']['url']}appended"
+    name = "appended"
     bulk = tmp_path_factory.mktemp("bulk") / "bulk"
     bulk.write_bytes(bytes(range(256)) * 4096)
     assert borg(site, lab, "append_only_key", "init", "--encryption=repokey", url).returncode == 0

@@ -42,7 +42,8 @@ CMD ["docker-registry", "serve", "/etc/docker/registry/config.yml"]
 
 def deploy(cluster: SmallCluster, name: str, port: int, **container: object) -> None:
     """Run a Deployment in the namespace ``shop`` behind a node port, and wait until it is ready."""
-    metadata, labels = {"name": name, "namespace": "shop"}, {"app": name}
+    metadata = {"name": name, "namespace": "shop"}
+    labels = {"app": name}
     probe = {"tcpSocket": {"port": 8080}, "periodSeconds": 1}
     pod = {"terminationGracePeriodSeconds": 0, "containers": [{"name": name, "readinessProbe": probe, **container}]}
     deployment = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
@@ -75,7 +76,8 @@ def start_registry(cluster: SmallCluster) -> str:
 def push_images(url: str) -> dict[str, str]:
     """Push two images with a common layer, one of them for two architectures. Return their names by workload."""
     busybox = packages.ensure_debian_files("busybox", ["busybox-static"], DEBIAN_SUITE) / "usr/bin/busybox"
-    blobs, base = ImageBlobs(), {"busybox": busybox.read_bytes()}
+    blobs = ImageBlobs()
+    base = {"busybox": busybox.read_bytes()}
     foreign = blobs.add_image({"index.html": b"foreign"}, architecture=OTHER_ARCHITECTURE)
     site = blobs.add_document("index", manifests=[foreign, blobs.add_image(base, {"index.html": b"site"})])
     admin = blobs.add_image(base, {"index.html": b"admin"})
@@ -160,7 +162,8 @@ def test_printed_command_starts_a_site_that_always_pulls(
     with small_cluster(lab_user, docker_engine, site, "--servers", "1", "--agents", "1") as cluster:
         cluster.configure({"provider": "ssh"})
         cluster.populate()
-        image, command = push_images(start_registry(cluster))["site"], shlex.split("/busybox httpd -f -p 8080 -h /")
+        image = push_images(start_registry(cluster))["site"]
+        command = shlex.split("/busybox httpd -f -p 8080 -h /")
         deploy(cluster, "site", PORTS["site"], image=image, command=command, imagePullPolicy="Always")
         assert kubectl(cluster.lab, "delete", "-n", "shop", "deployment,service", "registry").status == 0
         cluster.backup()

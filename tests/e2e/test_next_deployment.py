@@ -155,7 +155,8 @@ def test_upgrade_after_a_workload_was_only_suspended(old_cluster: Plane, exporte
 
 
 def test_upgrade_after_given_up_sources_were_restored(old_cluster: Plane, exported: Exported) -> None:
-    api, sources = old_cluster.api, ("database/a", "database/b")
+    api = old_cluster.api
+    sources = ("database/a", "database/b")
     deploy(old_cluster, "helm", 1)
     withhold_workloads(api, dict.fromkeys(sources, DataLocation(cluster=Ref("shop", "helm"))), sources)
     with step_runner(exported, old_cluster) as runner:

@@ -32,7 +32,9 @@ class Owner:
     """The user of a lab with the sample workload."""
 
     def __init__(self, lab: Lab, user: LabUser) -> None:
-        self.lab, self.config, self._user = lab, Path(lab["config"]), user
+        self.lab = lab
+        self.config = Path(lab["config"])
+        self._user = user
 
     def run(self, *arguments: str, expect: int = 0) -> Any:
         argv = [DRKIT, *arguments, "--config", str(self.config), "--json"]
@@ -49,7 +51,8 @@ class Owner:
 
     def protect(self, receiver: str) -> None:
         """Do everything else that SAFE needs."""
-        identity, file = pyrage.x25519.Identity.generate(), self.config.with_name
+        identity = pyrage.x25519.Identity.generate()
+        file = self.config.with_name
         secrets = {"identity": str(identity), "notify": f"json://{receiver}/", "ping": f"http://{receiver}/ping"}
         for name, text in secrets.items():
             file(name).touch(0o600)

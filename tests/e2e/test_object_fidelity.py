@@ -25,7 +25,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 SHOP = "/api/v1/namespaces/shop"
-VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"
+VOLUMES = "/api/v1/persistentvolumes"
+CLAIMS = f"{SHOP}/persistentvolumeclaims"
+SERVICES = f"{SHOP}/services"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
 PAUSED = "/apis/apps/v1/namespaces/kube-public/deployments/paused"
 INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
@@ -163,7 +165,8 @@ def add_custom_resources(old_cluster: Plane) -> Object:
 
 
 def add_volume(old_cluster: Plane, name: str, claim: str, metadata: Object | None = None) -> None:
-    size, modes = {"storage": "5Gi"}, {"accessModes": ["ReadWriteOnce"]}
+    size = {"storage": "5Gi"}
+    modes = {"accessModes": ["ReadWriteOnce"]}
     provisioned = {"annotations": {"pv.kubernetes.io/provisioned-by": "csi.hetzner.cloud"}}
     source = {"driver": "csi.hetzner.cloud", "volumeHandle": name}
     create(old_cluster, VOLUMES, name, provisioned, spec={**modes, "capacity": size, "csi": source})

@@ -40,7 +40,8 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-JOBS, STATEFUL_SETS = "/apis/batch/v1/namespaces/shop/jobs", "/apis/apps/v1/namespaces/shop/statefulsets"
+JOBS = "/apis/batch/v1/namespaces/shop/jobs"
+STATEFUL_SETS = "/apis/apps/v1/namespaces/shop/statefulsets"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/shop/leases"
 SNAPSHOTS = "/apis/snapshot.storage.k8s.io/v1/namespaces/shop/volumesnapshots"
 CONTENTS = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents"
@@ -106,7 +107,8 @@ def add_credentials_and_locks(cluster: Plane) -> None:
 
 
 def add_custom_resource(cluster: Plane, path: str, kind: str, spec: Object, status: Object) -> Object:
-    group, plural = path.split("/")[2], path.rpartition("/")[2]
+    group = path.split("/")[2]
+    plural = path.rpartition("/")[2]
     version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": ANY_OBJECT}}
     definition = {
         "group": group,
@@ -138,13 +140,15 @@ def add_changed_definitions(cluster: Plane) -> None:
 
 
 def add_storage(cluster: Plane) -> None:
-    source, bound = {"source": {"persistentVolumeClaimName": "data"}}, {"boundVolumeSnapshotContentName": "a"}
+    source = {"source": {"persistentVolumeClaimName": "data"}}
+    bound = {"boundVolumeSnapshotContentName": "a"}
     snapshot = add_custom_resource(cluster, SNAPSHOTS, "VolumeSnapshot", source, bound)
     reference = {key: snapshot["metadata"][key] for key in ("namespace", "name", "uid")}
     content = {"source": {"volumeHandle": "7"}, "volumeSnapshotRef": reference}
     add_custom_resource(cluster, CONTENTS, "VolumeSnapshotContent", content, {"snapshotHandle": "monday"})
     add_custom_resource(cluster, CHECKPOINTS, "Checkpoint", {}, {"samples": 9})
-    size, spec = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"], "storageClassName": "removed"}
+    size = {"storage": "1Gi"}
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "removed"}
     provisioned = {"annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}}
     create(cluster, VOLUMES, "lost", provisioned, spec={**spec, "capacity": size, "hostPath": {"path": "/a"}})
     create(cluster, CLAIMS, "data", spec={**spec, "resources": {"requests": size}})

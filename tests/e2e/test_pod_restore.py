@@ -116,7 +116,8 @@ def prepare_restore(kube: LocalPod, database: str, target_name: str) -> PodResto
 def test_staged_and_in_place_restores_reproduce_the_database(
     local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    complex_database, unusual_name = database(COMPLEX_SCHEMA), absent_database("""Größe "a=b" :c %s \\d""")
+    complex_database = database(COMPLEX_SCHEMA)
+    unusual_name = absent_database("""Größe "a=b" :c %s \\d""")
     for target_name in (unusual_name, database()):
         restore = prepare_restore(local_pod, complex_database, target_name)
         target_database.check_database(restore.target_database, must_be_empty=True)
@@ -190,7 +191,8 @@ def test_error_includes_the_message_of_pg_restore(
     vault.create()
     with stream(b"no dump" * 300_000) as content:
         stored = vault.store(ARCHIVE, content, file_name="x")
-    restore.vault, restore.entry = vault, restore.entry.replace(size=stored.size, sha256=stored.sha256)
+    restore.vault = vault
+    restore.entry = restore.entry.replace(size=stored.size, sha256=stored.sha256)
     with pytest.raises(RestoreFailed, match=r"does not appear to be a valid (tar )?archive") as refused:
         restore.load()
     assert not refused.value.transient
@@ -284,7 +286,8 @@ def has_sessions(restore: PodRestore) -> bool:
 def test_database_name_need_not_be_representable_in_its_encoding(
     local_pod: LocalPod, absent_database: Callable[..., str]
 ) -> None:
-    source_name, target_name = absent_database("Œuvre"), absent_database("Œuvre 2")
+    source_name = absent_database("Œuvre")
+    target_name = absent_database("Œuvre 2")
     locale = "template template0 lc_collate 'C' lc_ctype 'C'"
     server = PodDatabase(local_pod, "space", "pod", source_name)
     with target_database.maintenance_session(server) as session:

@@ -103,7 +103,8 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
 
 @pytest.mark.hours
 def test_recovery_is_a_step_that_leaves_nothing_behind_a_refusal(shop: Shop) -> None:
-    site, restore = shop.site, ("restore", "--to", "spare", "--json")
+    site = shop.site
+    restore = ("restore", "--to", "spare", "--json")
     site.run("backup")
     first, second, *_ = site.run(*restore, "--plan").json()["plan"]["steps"]
     assert [first["id"]] == second["needs"] == ["recover-wal"]
@@ -126,7 +127,8 @@ def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop)
 
 @pytest.mark.hours
 def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: Shop) -> None:
-    site, resume = shop.site, ("restore", "--to", "spare", "--resume", "--accept-data-loss")
+    site = shop.site
+    resume = ("restore", "--to", "spare", "--resume", "--accept-data-loss")
     site.run("backup")
     restore = site.start("restore", "--to", "spare")
     until(lambda: any('"step":"recover-wal"' in file.read_text() for file in site.path.rglob("*.jsonl")), 120, 0.02)
@@ -139,10 +141,12 @@ def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: 
 
 @pytest.mark.hours
 def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_forget_the_wal(shop: Shop) -> None:
-    site, text = shop.site, shop.site.config.read_text()
+    site = shop.site
+    text = shop.site.config.read_text()
     site.run("backup")
     attempt = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop").last_attempt
-    before, archiver = attempt.read(), site.start("schedule", "archive")
+    before = attempt.read()
+    archiver = site.start("schedule", "archive")
     try:
         until(lambda: attempt.read() != before, 120, 0.2)
         site.config.write_text(re.sub(r"shop(?=.*from-0)", "store", text))
@@ -221,11 +225,10 @@ def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: 
 @pytest.mark.parametrize("scope", ["role postgres", "role postgres in database shop", "database shop", "role all"])
 def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Shop, scope: str) -> None:
     shop.sql(f"alter {scope} set default_transaction_read_only = off")
-    settings, sources = (
-        "select array_agg(s::text) from pg_db_role_setting s",
-        discover_sources(start_discovery(shop.archive.config)),
-    )
-    before, properties = shop.sql(settings), shop.dump_details()["properties"]
+    settings = "select array_agg(s::text) from pg_db_role_setting s"
+    sources = discover_sources(start_discovery(shop.archive.config))
+    before = shop.sql(settings)
+    properties = shop.dump_details()["properties"]
     for _ in range(2):
         with final_backup.read_only(sources):
             assert shop.dump_details()["properties"] == properties
@@ -265,7 +268,8 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
     monkeypatch.setattr(wal_spool, "MERGE_BATCHES", 3)
     monkeypatch.setattr(WalArchive, "days", 1)
     old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
-    before, times = len(shop.records()), []
+    before = len(shop.records())
+    times = []
     with closing(WalArchiver(shop.archive, shop.stream)) as running:
         for note in "abcde":
             times.append(shop.write(note, switch=note == "b"))
@@ -288,8 +292,11 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     for note in "ab":
         shop.write(note, switch=True)
         archive_now(shop.archive, shop.stream)
-    vault, last, now = shop.archive.vaults["wal"], shop.records()[-1], datetime.now(UTC)
-    window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
+    vault = shop.archive.vaults["wal"]
+    last = shop.records()[-1]
+    now = datetime.now(UTC)
+    window = recovery_windows(shop.records())[0]
+    comment = vault.comments([last.name])[last.name]
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
         wal_maintenance.plan_pruning(shop.archive, now, update_state=True)

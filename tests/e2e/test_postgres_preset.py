@@ -65,7 +65,8 @@ def test_settings_of_one_owner_do_not_stop_the_dump_of_all(pod: CommandPod, post
 def test_awkward_server_comes_back(pod: CommandPod, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch) -> None:
     with postgres_server(pod, postgres.bin_dir):
         run_psql(pod, AWKWARD)
-        entry, original = pod.back_up(preset="postgres"), dump_all(pod)
+        entry = pod.back_up(preset="postgres")
+        original = dump_all(pod)
     counts = {"early": 1, "lines": 4, "notes": 2, "part": 1}
     assert entry.details["counts"] == {f"postgres.public.{name}": rows for name, rows in counts.items()}
     assert pod.verify(entry) == ContentReport()

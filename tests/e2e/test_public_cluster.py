@@ -40,8 +40,13 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
-API, KUBELET, ETCD_CLIENT, ETCD_PEER, MAIL = 6443, 10250, 2379, 2380, 30025
-VANISHED, SCALED_UP = f"{hetzner_k3s.POOL}-1f3a5c7e9b2d4f60", f"{hetzner_k3s.POOL}-6b8d0f2a4c6e8a1c"
+API = 6443
+KUBELET = 10250
+ETCD_CLIENT = 2379
+ETCD_PEER = 2380
+MAIL = 30025
+VANISHED = f"{hetzner_k3s.POOL}-1f3a5c7e9b2d4f60"
+SCALED_UP = f"{hetzner_k3s.POOL}-6b8d0f2a4c6e8a1c"
 _JOIN = f"""cat >/etc/rancher/k3s/config.yaml <<END
 server: https://@SERVER@:6443
 token: @TOKEN@
@@ -81,7 +86,8 @@ def public(lab_user: LabUser, docker_engine: DockerClient, site: Site) -> Iterat
         images = workload_images(docker_engine, cluster.lab)
         with serve_lab_api(docker_engine, cluster.lab["name"], TOKEN, RecordingReporter(), images) as api:
             site.environment["HCLOUD_ENDPOINT"] = api.endpoint
-            result, outside = PublicCluster(cluster, api), str(cluster.topology.subnet[1])
+            result = PublicCluster(cluster, api)
+            outside = str(cluster.topology.subnet[1])
             _use_public_addresses(api)
             _deploy(cluster)
             _configure(cluster)
@@ -119,7 +125,8 @@ def _deploy(cluster: SmallCluster) -> None:
 
 
 def _configure(cluster: SmallCluster) -> None:
-    lab, path = cluster.lab, cluster.site.path
+    lab = cluster.lab
+    path = cluster.site.path
     (path / "token").write_text(TOKEN)
     (path / "chaos").mkdir()
     (path / "chaos/mail-down.yaml").write_text(_SCENARIO)

@@ -260,7 +260,8 @@ def test_a_server_that_hangs_or_is_down_is_not_blamed_on_the_role(
 
 def test_an_idle_server_stores_few_and_small_batches(history: ServerHistory) -> None:
     history.write(1, padding=500_000)
-    archiver, count = history.store_batch(), len(history.archive.read().records)
+    archiver = history.store_batch()
+    count = len(history.archive.read().records)
     for _ in range(6):
         archiver.store_batch(even_if_idle=False)
     assert [record.size < 20_000 for record in history.archive.read().records[count:]] == [True, True]

@@ -60,14 +60,19 @@ class Moment:
 class RecoveryModel(RuleBasedStateMachine):
     def __init__(self, directory: Path, files: Path) -> None:
         super().__init__()
-        self.stack, self.files, self.items = ExitStack(), files, itertools.count(1)
+        self.stack = ExitStack()
+        self.files = files
+        self.items = itertools.count(1)
         self.history = self.stack.enter_context(open_history(directory))
         self.databases = {"shop": Database(frozenset({"shop"}), (0,))}
-        self.snapshot, self.sources = (files, dict(self.databases)), ["shop"]
+        self.snapshot = (files, dict(self.databases))
+        self.sources = ["shop"]
         self.old_primary: Path | None = None
         self.moments: list[Moment] = []
         self.unarchived: list[Moment] = []
-        self.is_streaming, self.has_base, self.is_disturbed = False, True, False
+        self.is_streaming = False
+        self.has_base = True
+        self.is_disturbed = False
         self.had_two_primaries = False
 
     @initialize(seed=st.integers(), streaming=st.booleans())
@@ -92,7 +97,8 @@ class RecoveryModel(RuleBasedStateMachine):
         self.unarchived = []
 
     def note_new_server(self, *, disturbs: bool) -> None:
-        self.unarchived, self.is_streaming = [], False
+        self.unarchived = []
+        self.is_streaming = False
         self.is_disturbed |= disturbs
         self.note_moment()
         if self.databases:
@@ -105,7 +111,8 @@ class RecoveryModel(RuleBasedStateMachine):
     @precondition(lambda self: self.databases)
     @rule(number=_PICK, padding=st.sampled_from([0, 20_000, 1_200_000]))
     def write(self, number: int, padding: int) -> None:
-        name, item = self.pick(number, exists=True), next(self.items)
+        name = self.pick(number, exists=True)
+        item = next(self.items)
         self.history.write(item, name, padding=padding)
         self.databases[name] = replace(self.databases[name], rows=(*self.databases[name].rows, item))
         self.note_moment()
@@ -135,7 +142,8 @@ class RecoveryModel(RuleBasedStateMachine):
     @precondition(lambda self: 0 < len(self.databases) < len(_NAMES))
     @rule(number=_PICK)
     def rename_database(self, number: int) -> None:
-        old, new = self.pick(number, exists=True), self.pick(number, exists=False)
+        old = self.pick(number, exists=True)
+        new = self.pick(number, exists=False)
         self.history.sql(f"alter database {old} rename to {new}", database="postgres")
         database = self.databases.pop(old)
         self.databases[new] = replace(database, names=database.names | {new})
@@ -150,10 +158,8 @@ class RecoveryModel(RuleBasedStateMachine):
 
     @rule()
     def snapshot_disk(self) -> None:
-        self.snapshot, self.snapshot_of = (
-            (self.history.copy(self.history.data), dict(self.databases)),
-            self.history.data,
-        )
+        self.snapshot = (self.history.copy(self.history.data), dict(self.databases))
+        self.snapshot_of = self.history.data
         if self.databases:
             self.write(0, 0)
 
@@ -164,7 +170,8 @@ class RecoveryModel(RuleBasedStateMachine):
         self.old_primary = self.history.data
         self.history.promote(self.snapshot[0] if lag else self.old_primary)
         if lag:
-            self.databases, self.has_base = dict(self.snapshot[1]), False
+            self.databases = dict(self.snapshot[1])
+            self.has_base = False
         self.note_new_server(disturbs=lag and self.snapshot_of != self.old_primary)
         if lag and self.snapshot_of != self.old_primary:  # both may have the same timeline, so neither is the old one
             self.old_primary = None
@@ -174,14 +181,16 @@ class RecoveryModel(RuleBasedStateMachine):
     def bring_back_old_primary(self) -> None:
         assert self.old_primary
         self.history.start(self.old_primary, OLD_PRIMARY)
-        self.old_primary, self.had_two_primaries = None, True
+        self.old_primary = None
+        self.had_two_primaries = True
         self.note_new_server(disturbs=True)
 
     @rule()
     def initdb_again(self) -> None:
         self.idle(switch=False)
         self.history.start(self.history.initdb())
-        self.databases, self.old_primary = {}, None
+        self.databases = {}
+        self.old_primary = None
         self.note_new_server(disturbs=True)
         self.create_database(0)
 
@@ -189,7 +198,8 @@ class RecoveryModel(RuleBasedStateMachine):
     def roll_back(self, padding: int) -> None:
         self.store_batch()  # nothing can reveal a rollback that removes only what was never archived
         self.history.start(self.history.copy(self.snapshot[0]))
-        self.databases, self.old_primary = dict(self.snapshot[1]), None
+        self.databases = dict(self.snapshot[1])
+        self.old_primary = None
         self.note_new_server(disturbs=True)
         if self.databases and padding:  # the server overtakes the archive
             self.history.sql(*["select txid_current()"] * 100, database="postgres")
@@ -210,7 +220,8 @@ class RecoveryModel(RuleBasedStateMachine):
             assert not any(stream.error for stream in self.history.back_up().continuous.values())
         except BackupFailed:
             assert self.had_two_primaries or not any(_SOURCES[source] in self.databases for source in self.sources)
-        self.has_base, self.is_streaming = True, False
+        self.has_base = True
+        self.is_streaming = False
         self.note_archived()
 
     @rule()
@@ -222,7 +233,8 @@ class RecoveryModel(RuleBasedStateMachine):
 
     @rule(sources=st.lists(st.sampled_from(list(_SOURCES)), min_size=1, unique=True))
     def change_configuration(self, sources: list[str]) -> None:
-        self.sources, self.unarchived = sources, []
+        self.sources = sources
+        self.unarchived = []
         self.history.configure({source: _SOURCES[source] for source in sources})
         self.store_batch()
 

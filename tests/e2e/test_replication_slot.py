@@ -74,7 +74,8 @@ def test_slot_of_a_removed_entry_is_dropped_once_its_server_answers(
 ) -> None:
     archive_now(shop.archive, shop.stream)
     drop_slots(shop.archive.config, PlainReporter(), everything=False)
-    without, dsn = shop.archive.config.model_copy(update={"databases": []}), shop.site.path / "from-0.dsn"
+    without = shop.archive.config.model_copy(update={"databases": []})
+    dsn = shop.site.path / "from-0.dsn"
     dsn.write_text(replace(shop.server, port=free_port()).address("shop"))
     drop_slots(without, PlainReporter(), everything=False)
     assert "cannot drop the replication slot" in capsys.readouterr().err
@@ -137,7 +138,8 @@ def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(sho
 def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool
 ) -> None:
-    connect, capacity = WalStream.connect, shop.sql("select pg_database_size('shop')") + _NEEDED + 4 * 1024**2
+    connect = WalStream.connect
+    capacity = shop.sql("select pg_database_size('shop')") + _NEEDED + 4 * 1024**2
 
     @contextmanager
     def connect_to_small_volume(stream: WalStream) -> Iterator[WalPrimary]:

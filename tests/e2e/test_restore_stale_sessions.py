@@ -26,7 +26,8 @@ from tests.support.vault.memory_vault import MemoryVault
 pytestmark = pytest.mark.slow
 
 
-THIS_RESTORE, OTHER_RESTORE = application_name("20260102t030405z-aaaaaa"), application_name("20260102t030405z-bbbbbb")
+THIS_RESTORE = application_name("20260102t030405z-aaaaaa")
+OTHER_RESTORE = application_name("20260102t030405z-bbbbbb")
 TAKE_LOCK = "select pg_advisory_lock(x'64726B6974'::bigint)"
 """The advisory lock that a restore takes on its database. The key is ``drkit`` in ASCII."""
 
@@ -120,7 +121,8 @@ def test_stale_verification_session_does_not_block_the_rename(
 def test_sessions_of_another_restore_are_named_and_not_terminated(
     resumed_restore: ResumedRestore, absent_database: Callable[..., str], database: Callable[..., str]
 ) -> None:
-    name, existing = absent_database(), database()
+    name = absent_database()
+    existing = database()
     load_and_verify.create_database(resumed_restore.target_database(name))
     staging = staging_name(name)
     pid = {

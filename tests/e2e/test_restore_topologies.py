@@ -39,7 +39,8 @@ def node_address(cluster: SmallCluster, name: str) -> str:
 
 def connect_restored(cluster: SmallCluster, name: str) -> RestoredCluster:
     """Connect through the server whose name starts with ``name``, reading the host key from its container."""
-    address, hosts = node_address(cluster, name), cluster.site.path / "believed_hosts"
+    address = node_address(cluster, name)
+    hosts = cluster.site.path / "believed_hosts"
     hosts.write_text(f"{address} {running_lab.wait_for_ssh(find_container(cluster, name), address)}\n")
     return RestoredCluster(cluster, address, str(hosts))
 

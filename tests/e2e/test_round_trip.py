@@ -158,7 +158,8 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
         create role keeper login connection limit 3;
         create table t (id int); alter table t owner to clerk; grant select on t to keeper;
     """
-    source, target = database(script), absent_database()
+    source = database(script)
+    target = absent_database()
     try:
         site.write({"shop": source}, targets={"shop": target})
         site.run("backup")
@@ -196,7 +197,8 @@ def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, sma
 def test_database_owner_privileges_settings_and_comment_are_restored(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    source, target = database("create role lodger login; create table t (id int)"), absent_database()
+    source = database("create role lodger login; create table t (id int)")
+    target = absent_database()
     try:
         with site.connect(source) as connection:
             connection.execute(
@@ -267,7 +269,9 @@ alter default privileges grant select on tables to public;
 def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    complex_database, missing, existing = database(COMPLEX_SCHEMA), absent_database(), database()
+    complex_database = database(COMPLEX_SCHEMA)
+    missing = absent_database()
+    existing = database()
     for target in (missing, existing):
         site.write({"rich": complex_database}, targets={"rich": target})
         site.run("backup")

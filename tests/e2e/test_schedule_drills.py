@@ -28,7 +28,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-DRILLS, REHEARSAL = "drills", "rehearsal"
+DRILLS = "drills"
+REHEARSAL = "rehearsal"
 JOBS = """
 schedule: {prune: null, verify: null, verify_deep: null, drills: {cron: 0 4 * * *, suite: own}, rehearsal: 0 5 * * *}
 drills: {allow: [shop-pod-deleted]}
@@ -66,7 +67,8 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
         simulate_downtime(site, DRILLS, REHEARSAL)
         with running_scheduler(site) as child:
             until(lambda: not api.objects[PODS.path], seconds=120)
-            page.status, request_count = 503, len(page.sent)
+            page.status = 503
+            request_count = len(page.sent)
             until(lambda: len(page.sent) > request_count + 3)
             api.put(PODS, pod("second"))
             page.status = 200

@@ -57,7 +57,8 @@ class ServerFiles:
     file_name: str = "server-files.tar"
 
     def open(self) -> AbstractContextManager[SourceStream]:
-        packed, repacked = io.BytesIO(), io.BytesIO()
+        packed = io.BytesIO()
+        repacked = io.BytesIO()
         writer = TarWriter(packed.write)
         writer.add(TarEntry(TOKEN_FILE), f"{self.token}\n".encode())
         writer.close()
@@ -78,7 +79,10 @@ class Owner:
         cluster: MemoryApi,
         identity_directory: Path,
     ) -> None:
-        self.site, self.box, self.receiver, self.cluster = site, borg_server, receiver, cluster
+        self.site = site
+        self.box = borg_server
+        self.receiver = receiver
+        self.cluster = cluster
         key = pyrage.x25519.Identity.generate()
         self.recipient = str(key.to_public())
         self.identity = identity_directory / "identity"

@@ -28,7 +28,8 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
-NAMESPACE, NODE = "pid-1", "agent-1"
+NAMESPACE = "pid-1"
+NODE = "agent-1"
 _POSTGRES = """install -d -o postgres /controller/run
 set -- setpriv --reuid=postgres --regid=postgres --clear-groups
 "$@" initdb -N -A trust /tmp/data
@@ -118,7 +119,8 @@ def servers(
 ) -> Iterator[Servers]:
     """Start the servers, fill them and back them up."""
     servers = Servers(lab, Site(tmp_path_factory.mktemp("pid-1"), postgres))
-    image, archive = build_image(docker_engine), servers.site.path / "image.tar"
+    image = build_image(docker_engine)
+    archive = servers.site.path / "image.tar"
     subprocess.run(["docker", "save", "--output", str(archive), image], check=True)
     [node] = [node for node in running_lab.require_lab(docker_engine, lab["name"]).nodes if node.name.endswith(NODE)]
     _import_archive(node.name, archive)

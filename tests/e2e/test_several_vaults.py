@@ -103,7 +103,8 @@ def test_damage_late_in_a_dump_falls_back(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str], directory_format: bool
 ) -> None:
     """Rows of the first copy that were loaded already are discarded, in a staging database and in an existing one."""
-    sources, extra_yaml = {"shop": database(LARGE_TABLE_SQL)}, "staging: staging" if directory_format else ""
+    sources = {"shop": database(LARGE_TABLE_SQL)}
+    extra_yaml = "staging: staging" if directory_format else ""
     site.write(sources, copies={"offsite": "offsite"}, extra_yaml=extra_yaml)
     site.run("backup")
     large = [chunk for chunk in borg_segments.chunks(site.vault) if len(chunk.entry) > 100_000]

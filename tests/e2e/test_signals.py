@@ -158,7 +158,8 @@ def test_wait_for_the_lease_ends(site: Site) -> None:
 
 
 def start_command(site: Site, function: str) -> subprocess.Popen[str]:
-    argv, pipe = ["env", "--default-signal=HUP", sys.executable, "-c", _COMMAND, function], subprocess.PIPE
+    argv = ["env", "--default-signal=HUP", sys.executable, "-c", _COMMAND, function]
+    pipe = subprocess.PIPE
     child = subprocess.Popen(argv, env=site.env(), stdin=pipe, stdout=pipe, stderr=pipe, text=True)
     wait_for_message(child, "ready")
     return child

@@ -274,7 +274,9 @@ def test_non_empty_target_is_refused_and_unchanged(
 def test_one_non_empty_target_stops_the_restore_of_all_databases(
     site: Site, small_database: str, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    other, target, full = database("create table o (id int)"), absent_database(), database("create table t (id int)")
+    other = database("create table o (id int)")
+    target = absent_database()
+    full = database("create table t (id int)")
     site.write({"a": small_database, "b": other}, targets={"a": target, "b": full})
     site.run("backup")
     site.run("restore", "--to", "spare", expect=14)

@@ -62,10 +62,8 @@ def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def server(image: str, clients: Path, lab_user: LabUser, tmp_path: Path) -> Iterator[CaseServer]:
-    postgres, labels = (
-        LabPostgres(17, clients, free_port(), secrets.token_hex()),
-        {LABEL: f"{lab_user.prefix}-timescale"},
-    )
+    postgres = LabPostgres(17, clients, free_port(), secrets.token_hex())
+    labels = {LABEL: f"{lab_user.prefix}-timescale"}
     container = labeled_container(image, labels, command=["sh", "-ec", _SERVER], network_mode="host")
     with container.with_envs(PGPORT=str(postgres.port), PASSWORD=postgres.password):
         until(lambda: b"ready to accept connections" in container.get_logs()[1], every=0.2)

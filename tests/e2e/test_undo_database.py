@@ -47,7 +47,8 @@ def query(site: Site, statement: str = "table note", database: str = "shop") -> 
 
 def test_database_is_swapped_under_clients_and_swapped_back(shop: Site) -> None:
     assert "replace database shop" in shop.run("undo", "database/shop", expect=2).err
-    seen, stop = set[object](), threading.Event()
+    seen = set[object]()
+    stop = threading.Event()
 
     def reconnect_at_once() -> None:
         while not stop.is_set():

@@ -28,7 +28,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-SETTINGS, WEB = f"{WIKI}/configmaps/settings", f"{DEPLOYMENTS}/web"
+SETTINGS = f"{WIKI}/configmaps/settings"
+WEB = f"{DEPLOYMENTS}/web"
 CLUSTER_KINDS = ("manifests", "volumes", "command")
 
 
@@ -78,7 +79,8 @@ def test_object_is_found_behind_a_later_backup(wiki: LiveWiki) -> None:
 
 
 def test_deleted_file_is_found_and_the_application_keeps_running(wiki: LiveWiki) -> None:
-    starts, other = len(wiki.starts), wiki.page.with_name("b.png")
+    starts = len(wiki.starts)
+    other = wiki.page.with_name("b.png")
     wiki.page.rename(other)
     wiki.back_up(*CLUSTER_KINDS)
     other.write_text("newer")
@@ -271,7 +273,8 @@ class _OnNote(PlainReporter):
 
     def __init__(self, text: str, action: Callable[[], object]) -> None:
         super().__init__()
-        self._text, self._action = text, action
+        self._text = text
+        self._action = action
 
     def note(self, message: str) -> None:
         super().note(message)

@@ -87,7 +87,8 @@ def production(
 ) -> Iterator[Production]:
     name = f"{lab_user.prefix}-upgrade"
     lab = lab_user.run("up", "--agents", "1", "--workload", "--json", name=name).json()
-    files, gateway = LabFiles(Path(lab["config"]).parent), running_lab.require_lab(docker_engine, name).subnet[1]
+    files = LabFiles(Path(lab["config"]).parent)
+    gateway = running_lab.require_lab(docker_engine, name).subnet[1]
     images = workload_images(docker_engine, lab)
     with (
         serve_lab_api(docker_engine, name, files.secret(HCLOUD_TOKEN), PlainReporter(), images) as api,
@@ -113,7 +114,8 @@ def _leaves_production_alone_and_no_server(production: Production, docker_engine
 def test_k3s_upgrade_loses_the_coredns_patch(production: Production) -> None:
     assert "cannot be upgraded" in production.run("rehearse", "--k3s", "v1.99.0+k3s1", expect=16)
     report = json.loads(production.run("rehearse", "--k3s", NEXT_VERSION, "--json", expect=20))
-    findings, verdict = report["findings"], report["verdict"]
+    findings = report["findings"]
+    verdict = report["verdict"]
     problems = [(item["code"], item["subject"]) for item in findings if item["severity"] in {"warning", "error"}]
     assert problems == [("lost patch", "Deployment kube-system/coredns")], findings
     assert "database/postgres/main-db/docfast" in {item["subject"] for item in findings if item["message"] == "equal"}

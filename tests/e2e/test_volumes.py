@@ -102,7 +102,8 @@ class Workloads:
 
 
 def render_config(lab: dict[str, Any], network: str) -> str:
-    ssh, vaults = {"user": "root", "key": lab["ssh"]["key"]}, {"vaults": ["cluster", "offsite"]}
+    ssh = {"user": "root", "key": lab["ssh"]["key"]}
+    vaults = {"vaults": ["cluster", "offsite"]}
     servers = [
         {"name": node["name"], "address": node["address"]} for node in lab["nodes"] if node["name"] == "server-1"
     ]
@@ -195,7 +196,8 @@ def scenario(
     lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Scenario]:
     """Back up a cluster, repair it from the backup while it runs, then lose it."""
-    name, site = f"{lab_user.prefix}-volumes", Site(tmp_path_factory.mktemp("volumes"), postgres)
+    name = f"{lab_user.prefix}-volumes"
+    site = Site(tmp_path_factory.mktemp("volumes"), postgres)
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(render_config(lab, running_lab.require_lab(docker_engine, name).network))

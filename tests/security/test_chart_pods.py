@@ -87,7 +87,8 @@ def test_only_the_named_proxy_can_reach_the_console() -> None:
 
 def test_only_the_pod_for_moved_drills_can_run_on_a_worker() -> None:
     for component, pod in render().pods.items():
-        spec, is_away = pod["spec"], component == "drills-away"
+        spec = pod["spec"]
+        is_away = component == "drills-away"
         assert spec.get("nodeSelector") == (None if is_away else {"node-role.kubernetes.io/control-plane": "true"})
         assert any("persistentVolumeClaim" in volume for volume in spec["volumes"]) is not is_away
         affinity = spec["affinity"]["podAntiAffinity" if is_away else "podAffinity"]
@@ -97,14 +98,19 @@ def test_only_the_pod_for_moved_drills_can_run_on_a_worker() -> None:
 
 
 def test_network_policies_admit_only_scrapes_and_the_needed_ports() -> None:
-    vaults, api, configured, web, ssh = {53, 22, 23}, {443, 6443}, {6432, 9091}, {80, 443, 8443}, {2222}
+    vaults = {53, 22, 23}
+    api = {443, 6443}
+    configured = {6432, 9091}
+    web = {80, 443, 8443}
+    ssh = {2222}
     expected = dict.fromkeys(COMPONENTS, vaults | api | configured | web | ssh)
     expected["service"] = expected["service"] | {25, 465, 587}
     expected |= {"backup-databases": vaults | api | configured, "prune": vaults | web}
     expected |= dict.fromkeys(("copy", "verify", "verify-deep"), vaults)
     for component in ("service", "copy", "verify", "verify-deep", "check"):
         expected[component] = expected[component] | {443, 9000, 3128}  # the buckets, and HTTPS_PROXY
-    release, ports = render(), {}
+    release = render()
+    ports = {}
     policies = release.of_kind("NetworkPolicy")
     del policies["volume"]
     for component, policy in policies.items():

@@ -43,7 +43,8 @@ def borg(repository: BorgVault, *arguments: str, stdin: bytes = b"") -> None:
 
 
 def test_worker_gets_only_the_secrets_of_its_own_volume(direct: VolumeSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    received, attach = bytearray(), direct.node.attach
+    received = bytearray()
+    attach = direct.node.attach
 
     @contextmanager
     def eavesdrop(argv: Sequence[str]) -> Iterator[Any]:
@@ -56,7 +57,8 @@ def test_worker_gets_only_the_secrets_of_its_own_volume(direct: VolumeSite, monk
     monkeypatch.setattr(direct.node, "attach", eavesdrop)
     (direct.root / "large").write_bytes(os.urandom(3_000_000))
     direct.back_up()
-    vault, own = direct.site.vaults["cluster"], direct.repository
+    vault = direct.site.vaults["cluster"]
+    own = direct.repository
     other = vault.linked_name(direct.site.slug, "volumes/other/data")
     keys = (vault.repository.ssh.key, vault.repository.ssh.volume_key, direct.directory / "signing.key")
     secrets = [vault.passphrase, other, vault.linked(other).passphrase, vault.info().repository_id]
@@ -74,7 +76,8 @@ def test_worker_gets_only_the_secrets_of_its_own_volume(direct: VolumeSite, monk
 
 def test_relay_reaches_one_repository_and_only_appends(site: VolumeSite) -> None:
     site.back_up()
-    route, responses = RelayedRoute(site.repository), bytearray()
+    route = RelayedRoute(site.repository)
+    responses = bytearray()
     negotiate = msgpack.packb([1, 1, "negotiate", [{"client_version": [1, 4, 0, -1]}]], use_bin_type=False)
 
     def call(method: str, **arguments: object) -> bytes:
@@ -102,7 +105,8 @@ def test_replaced_archive_is_not_restored(site: VolumeSite) -> None:
 
 
 def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) -> None:
-    entry, outside = site.back_up(), site.directory / "outside"
+    entry = site.back_up()
+    outside = site.directory / "outside"
     outside.mkdir()
     (outside / "secret").write_text("of drkit's machine")
     attacks = {
@@ -115,7 +119,8 @@ def test_crafted_archive_writes_nothing_outside_its_directory(site: VolumeSite) 
         with tarfile.open(fileobj=content, mode="w") as archive:
             for path, kind, target in members:
                 member = tarfile.TarInfo(path)
-                member.type, member.linkname = kind, target
+                member.type = kind
+                member.linkname = target
                 archive.addfile(member)
         borg(site.repository, "import-tar", f"::{name}", "-", stdin=content.getvalue())
         assert entry.linked

@@ -51,7 +51,9 @@ def test_restore_is_equal_after_the_vaults_and_the_bucket_are_destroyed(
     seaweedfs: S3Server,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    bucket, target, expected = seaweedfs.create_bucket(), absent_database(), all_rows(site, small_database)
+    bucket = seaweedfs.create_bucket()
+    target = absent_database()
+    expected = all_rows(site, small_database)
     # The name of the second database starts with that of the first, and its objects sort first.
     site.write({"shop": small_database, "shop-0": database()}, targets={"shop": target, "shop-0": absent_database()})
     add_copy(site, bucket)
@@ -99,13 +101,15 @@ def test_the_ids_in_a_forged_index_do_no_harm_on_the_owners_machine(tmp_path: Pa
         settings = seaweedfs.create_bucket().settings(tmp_path, volumes=True)
         volume.configure(copies={"offsite": settings})
         volume.back_up()
-        site, copy = volume.site, volume.site.copies["offsite"]
+        site = volume.site
+        copy = volume.site.copies["offsite"]
         copy_backups(site, CopyRequest(), SystemClock(), PlainReporter())
         trusted_time = next_second()
         next_second()
 
         (index,) = copy.read_indexes(site.verifier).indexes
-        descriptor, precious = index.archives[-1], tmp_path / "escrow-key"
+        descriptor = index.archives[-1]
+        precious = tmp_path / "escrow-key"
         precious.touch()
         for number, archive_id in enumerate((descriptor.archive_id, str(precious))):
             name = descriptor.name.replace(".point", f".verified-{number}")

@@ -221,7 +221,9 @@ class TwoTenants:
     """An API with two CloudNativePG clusters: a real PostgreSQL, and a pod in which one program is a script."""
 
     def __init__(self, site: Site, program: str, script: str) -> None:
-        self.pod, self.program, self.script = LocalPod(site.postgres, site.path), program, script
+        self.pod = LocalPod(site.postgres, site.path)
+        self.program = program
+        self.script = script
 
     def pages(self, _path: str, **_: str) -> Iterator[Object]:
         """List no clusters beyond the configured ones."""

@@ -23,7 +23,8 @@ __all__ = ["shop"]
 
 @pytest.mark.slow
 def test_archiver_refuses_a_replaced_vault_and_continues_with_its_own(shop: Shop) -> None:
-    config, vault = shop.archive.config, shop.site.path / "vault-wal"
+    config = shop.archive.config
+    vault = shop.site.path / "vault-wal"
     archive = WalArchive(config, open_vaults(config), shop.archive.reporter)
     with closing(WalArchiver(archive, shop.stream)) as archiver, archiver.spool.lock():
         until(archiver.store_batch)

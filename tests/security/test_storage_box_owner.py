@@ -23,7 +23,8 @@ from tests.support.vault import borg_segments
 pytestmark = pytest.mark.slow
 
 
-DATABASE, TARGET = "box_owner_source", "box_owner_target"
+DATABASE = "box_owner_source"
+TARGET = "box_owner_target"
 SHOP = "database/shop"
 CARD = "card-4111111111111111"
 
@@ -256,7 +257,8 @@ def test_blank_machine_detects_a_replay_by_the_expected_point(backups: TwoVaultB
     """Without records, restore asks for the id in the last backup message, and checks it."""
     backups.drop_offsite()
     backups.replace_repository(backups.snapshot)
-    blank, plan = backups.machine("blank"), ("restore", "--to", "spare", "--plan")
+    blank = backups.machine("blank")
+    plan = ("restore", "--to", "spare", "--plan")
     assert "--expect-point" in blank.run(*plan).err
     assert backups.older["id"] in blank.run(*plan, "--expect-point", backups.newest["id"], expect=15).err
     assert "--expect-point" not in blank.run(*plan, "--expect-point", backups.older["id"]).err
@@ -299,7 +301,8 @@ def test_no_nonce_is_used_twice_after_a_rollback(backups: TwoVaultBackups) -> No
 def test_expected_point_must_be_in_every_vault(backups: TwoVaultBackups) -> None:
     """The intact vault does not answer for the replayed one, but can be used alone."""
     backups.replace_repository(backups.snapshot)
-    blank, expected = backups.machine("blank"), ("--expect-point", backups.newest["id"])
+    blank = backups.machine("blank")
+    expected = ("--expect-point", backups.newest["id"])
     for action in ("restore --to spare", "extract --into files", "restore --to spare --from-vault databases"):
         assert "not found in vault databases" in blank.run(*action.split(), *expected, expect=15).err
     blank.run("restore", "--to", "spare", "--plan", "--from-vault", "offsite", *expected)

@@ -68,7 +68,8 @@ def test_settings_and_comments_are_restored_but_never_shown(
     site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     """A blank machine is stopped by a refusal, and resumes from its own cache."""
-    source, target = database(REFUSED_OBJECTS), absent_database()
+    source = database(REFUSED_OBJECTS)
+    target = absent_database()
     with site.connect(source) as connection:
         connection.execute(f"""alter database {source} set app.jwt = '{VALUE}';
             alter role current_user in database {source} set app.own = '{VALUE}';
@@ -94,7 +95,8 @@ def test_settings_and_comments_are_restored_but_never_shown(
 
 def test_refused_rows_and_a_differing_comment_are_only_named(site: Site, database: Callable[..., str]) -> None:
     """The table's name is harmless in a shell and on a terminal."""
-    source, target = database(REFUSED_OBJECTS + REFUSED_ROWS), database()
+    source = database(REFUSED_OBJECTS + REFUSED_ROWS)
+    target = database()
     with site.connect(source) as connection:
         connection.execute(f"comment on database {source} is '{VALUE}'; comment on database {target} is '{VALUE}!'")
     site.write({"shop": source}, targets={"shop": target})

@@ -56,7 +56,8 @@ class Setup:
 def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Setup]:
     with run_storage_box(tmp_path) as account:
         monkeypatch.setitem(SFTP_PORTS, account.port, account.sftp_port)
-        file, url = tmp_path / "config/drkit.yaml", f"ssh://127.0.0.1:{account.port}/./k3s"
+        file = tmp_path / "config/drkit.yaml"
+        url = f"ssh://127.0.0.1:{account.port}/./k3s"
         file.parent.mkdir()
         file.write_text(CONFIG)
         list(relocate_vaults(file, url))
@@ -106,10 +107,8 @@ def test_wrong_line_of_the_volume_key_fails_the_check(setup: Setup, options: str
 
 def test_older_setup_gets_both_lines_as_hints(setup: Setup) -> None:
     update_config(setup.file, {VOLUME_KEY: None})
-    paths, old = (
-        "--restrict-to-path k3s/cluster --restrict-to-path k3s/cluster-volumes",
-        "--restrict-to-repository k3s/cluster",
-    )
+    paths = "--restrict-to-path k3s/cluster --restrict-to-path k3s/cluster-volumes"
+    old = "--restrict-to-repository k3s/cluster"
     finding = setup.check()
     assert (finding.severity, VOLUME_OPTIONS in finding.hint) == ("warning", True)
     setup.edit_keys(paths, old)

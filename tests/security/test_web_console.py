@@ -225,7 +225,8 @@ def test_web_process_holds_and_can_read_no_key(site: Site, small_database: str) 
 @pytest.mark.slow
 def test_first_visitor_of_a_container_logs_in_with_an_earlier_link(mailbox: Mailbox) -> None:
     """There, the process loads its application only when a connection arrives."""
-    port, before_the_start = free_port(), login.issue_token(mailbox.directory)
+    port = free_port()
+    before_the_start = login.issue_token(mailbox.directory)
     settings = {
         "cluster": "",
         "directory": str(mailbox.directory.path),

@@ -62,7 +62,8 @@ def test_future_point_can_be_dropped_once_another_backup_exists(simulation: Simu
 def test_clock_jump_does_not_remove_a_running_backup_of_another_machine(simulation: Simulation) -> None:
     """The archive is removed only after days have really passed."""
     simulation.nights(DATA, 1)
-    vault, running = simulation.vaults["databases"], f"shop.{archive_names.new_point_id(simulation.clock.now())}.volume"
+    vault = simulation.vaults["databases"]
+    running = f"shop.{archive_names.new_point_id(simulation.clock.now())}.volume"
     with MemoryStream(b"uploads") as stream:
         vault.store(running, stream, file_name="volume.tar")
     simulation.clock.advance(days=30)

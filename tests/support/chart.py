@@ -41,8 +41,10 @@ USER = 10001
 COMPONENTS = tuple(yaml.safe_load((CHART / "components.yaml").read_text()))
 NODES = (make_node("server", ["control-plane"], ["10.0.0.2"]), make_node("worker", [], ["10.0.0.3"]))
 HOST_KEY = "ssh-ed25519 " + base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(32)).decode()
-SECRETS, PODS = resource("secrets", "Secret"), resource("pods", "Pod")
-CRONJOBS, JOBS = resource("cronjobs", "CronJob", "batch"), resource("jobs", "Job", "batch")
+SECRETS = resource("secrets", "Secret")
+PODS = resource("pods", "Pod")
+CRONJOBS = resource("cronjobs", "CronJob", "batch")
+JOBS = resource("jobs", "Job", "batch")
 NODE_OBJECTS = resource("nodes", "Node", namespaced=False)
 _USERS_CACHE = str(state.cache_dir().parent)
 
@@ -203,7 +205,8 @@ class Render:
 
     def permissions(self, component: str) -> tuple[ApiPermission, ...]:
         """Return what the roles that are bound to a pod's account grant, without regard to ``resourceNames``."""
-        account, objects = self.pods[component]["spec"]["serviceAccountName"], self.objects
+        account = self.pods[component]["spec"]["serviceAccountName"]
+        objects = self.objects
         bound = {
             (obj["roleRef"]["kind"], obj["metadata"].get("namespace"), obj["roleRef"]["name"])
             for obj in objects
@@ -242,7 +245,9 @@ class Installation:
         monkeypatch.setattr(
             "drkit.backup.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
         )
-        self.directory, self.values, self.file = directory, values, directory / "drkit.yaml"
+        self.directory = directory
+        self.values = values
+        self.file = directory / "drkit.yaml"
         self.file.write_text(json.dumps(values, ensure_ascii=False))
         self.config = load_config(self.file)
         self.signer = signing.load_or_create_signer(self.config, may_create=True)
@@ -266,7 +271,8 @@ class Installation:
 
     def mount(self, component: str, groups: SecretGroups, release: Render | None = None) -> Path:
         """Write what a pod has in ``/etc/drkit``, and return its ``drkit.yaml``."""
-        release, file = release or render(self.values), self.directory / "pods" / component / "drkit.yaml"
+        release = release or render(self.values)
+        file = self.directory / "pods" / component / "drkit.yaml"
         (file.parent / KEYS_DIRECTORY).mkdir(parents=True, exist_ok=True)
         file.write_text(release.of_kind("ConfigMap")["service"]["data"]["drkit.yaml"])
         for name in release.secrets(component):

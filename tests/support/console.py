@@ -82,7 +82,8 @@ def settle(page: Page) -> None:
 def write_drills(directory: Path, cluster: str, scenarios: list[str], nights: int, *, title: str = "") -> str:
     """Store the example's verdicts for each night until now. Return the last run, which also has a record."""
     directory.mkdir(parents=True, exist_ok=True)
-    verdicts, run = cycle(example.nightly_verdicts()), ""
+    verdicts = cycle(example.nightly_verdicts())
+    run = ""
     for night in reversed(range(nights)):
         started = datetime.now(UTC) - timedelta(days=night, minutes=1)
         for scenario, verdict in zip(scenarios, verdicts, strict=False):

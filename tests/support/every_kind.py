@@ -60,7 +60,8 @@ class EveryKind:
     """The target ``new`` is a cluster, and ``spare`` has only a database."""
 
     def __init__(self, directory: Path, pod: CommandPod, postgres: LabPostgres, live: str, spare: str) -> None:
-        self.directory, self.pod = directory, pod
+        self.directory = directory
+        self.pod = pod
         self.live_database = postgres.dsn(live)
         self.neighbor = directory / NEIGHBOR
         self.neighbor.parent.mkdir()

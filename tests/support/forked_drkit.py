@@ -31,7 +31,8 @@ def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: flo
     modules = [module.name for module in pkgutil.walk_packages(drkit.__path__, "drkit.")]
     _CONTEXT.set_forkserver_preload([__name__, *(name for name in modules if name.startswith(_PRELOADED_PACKAGES))])
     with tempfile.TemporaryDirectory() as directory:
-        out, err = Path(directory, "out"), Path(directory, "err")
+        out = Path(directory, "out")
+        err = Path(directory, "err")
         child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err))
         child.start()
         child.join(deadline)
@@ -50,7 +51,8 @@ def _run(argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path) 
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
-    sys.argv, tempfile.tempdir = argv, None
+    sys.argv = argv
+    tempfile.tempdir = None
     try:
         main()
     finally:

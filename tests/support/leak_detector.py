@@ -85,7 +85,8 @@ class LeakDetector:
                         self._add(f"{file}, for a while", opened.read(_TEMP_FILE_BYTES))
 
     def _capture_process(self, pid: int) -> None:
-        line, variables = command_line(pid), environment(pid)
+        line = command_line(pid)
+        variables = environment(pid)
         if not line or line != command_line(pid):
             return  # the process exited or called exec
         self.programs.update(Path(argument).name for argument in line[:6])

@@ -28,7 +28,8 @@ class ImageBlobs:
 
     def add(self, kind: str, content: bytes) -> Descriptor:
         digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-        self.contents[digest], self.types[digest] = content, f"{_TYPE}.{kind}"
+        self.contents[digest] = content
+        self.types[digest] = f"{_TYPE}.{kind}"
         return {"mediaType": self.types[digest], "digest": digest, "size": len(content)}
 
     def add_document(self, kind: str, **content: object) -> Descriptor:

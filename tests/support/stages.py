@@ -89,7 +89,8 @@ class NoSkips:
 
     def _fail_if_skipped(self, report: pytest.TestReport | pytest.CollectReport) -> None:
         if report.skipped and _NOT_APPLICABLE not in report.longreprtext:
-            report.outcome, report.longrepr = "failed", f"a skipped test has not run: {report.longreprtext}"
+            report.outcome = "failed"
+            report.longrepr = f"a skipped test has not run: {report.longreprtext}"
 
 
 class PassedTests:

@@ -17,7 +17,9 @@ _SILENCE_SECONDS = 600
 def converse(argv: Sequence[str], answers: Answers, env: Mapping[str, str] | None = None) -> tuple[int, str]:
     """Return the exit code and the screen. Fail unless the program asks exactly these questions."""
     terminal, device = pty.openpty()
-    screen, pending, remaining = "", "", list(answers)
+    screen = ""
+    pending = ""
+    remaining = list(answers)
     with (
         subprocess.Popen(argv, env=env, stdin=device, stdout=device, stderr=device, start_new_session=True) as child,
         os.fdopen(terminal, "r+b", buffering=0) as stream,
@@ -27,7 +29,8 @@ def converse(argv: Sequence[str], answers: Answers, env: Mapping[str, str] | Non
         while select.select([stream], [], [], _SILENCE_SECONDS)[0]:
             block = stream.read(4096).decode(errors="replace")
             print(block, end="", flush=True)  # noqa: T201 - shown if the test fails
-            screen, pending = screen + block, pending + block
+            screen = screen + block
+            pending = pending + block
             if remaining and remaining[0][0] in pending and pending.endswith(": "):
                 stream.write(f"{remaining.pop(0)[1]}\n".encode())
                 pending = ""

@@ -68,7 +68,8 @@ class Cluster:
     """One node, one claim, and a provisioner that binds the claim once its node is selected."""
 
     def __init__(self, api: MemoryApi, directory: Path) -> None:
-        self.api, self.path = api, directory / "volume"
+        self.api = api
+        self.path = directory / "volume"
         api.resources += [CLAIMS, VOLUMES, NODES]
         api.add(NODES, {"metadata": {"name": "k3s-w1", "labels": {HOST: "host-of-w1"}}, "spec": {}})
         self.claim: Object = {"metadata": {"namespace": NAME[0], "name": NAME[1]}, "spec": {}}
@@ -97,7 +98,8 @@ class VolumeSite:
     """The cluster, its node and a vault. ``entry`` is the newest backup of the volume at ``root``."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
-        self.cluster, self.directory = cluster, directory
+        self.cluster = cluster
+        self.directory = directory
         self.node: Node = LocalNode("k3s-w1")
         cluster.bind()
         (directory / "passphrase").write_text("only for this test\n")
@@ -146,7 +148,8 @@ class VolumeSite:
 
     def _run(self, step: Step, *, is_retry: bool, **request: Any) -> Any:
         entry = self.entry.replace(details={**self.entry.details, "node": MACHINE.old_node})
-        api, plan = connect(self.cluster.api.access), make_plan(step, **request)
+        api = connect(self.cluster.api.access)
+        plan = make_plan(step, **request)
         config = self.site.config.model_copy(update={"targets": {plan.target: Target()}})
         self.steps = StepRunner(plan, [entry], self.site.vaults, config=config, api=api, restore_id="restore-1")
         self.steps.add_machine(MACHINE, NewNode(self.node.name, "agent", ()), self.node)
@@ -188,7 +191,8 @@ def snapshot(root: Path) -> dict[str, object]:
     """Return all that a restore must keep of each entry. Of a large file, that is its end and its holes."""
     found: dict[str, object] = {}
     for path in (path for path in (root, *root.rglob("*")) if not path.is_socket()):
-        status, content = path.lstat(), b""
+        status = path.lstat()
+        content = b""
         if path.is_symlink():
             content = bytes(path.readlink())
         elif path.is_file():

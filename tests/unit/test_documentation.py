@@ -79,7 +79,8 @@ def test_named_files_and_functions_exist(page: str) -> None:
 
 def test_drill_table_shows_the_recorded_results() -> None:
     """To update it, run ``python -m bench.failover``."""
-    page, result = document("docs/drill-results.md").text, ROOT / failover.RESULT
+    page = document("docs/drill-results.md").text
+    result = ROOT / failover.RESULT
     if result.exists():
         assert "\n".join(failover.result_lines(FailoverReport.model_validate_json(result.read_text()))) in page
     else:

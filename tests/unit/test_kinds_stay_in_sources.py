@@ -53,7 +53,8 @@ def test_each_way_of_naming_a_kind_is_found(code: str) -> None:
 
 
 def test_only_the_listed_places_have_the_name_of_a_kind() -> None:
-    package, allowed = ROOT / "drkit", {*NAMED_BY_THE_USER, *OTHER_MEANINGS}
+    package = ROOT / "drkit"
+    allowed = {*NAMED_BY_THE_USER, *OTHER_MEANINGS}
     found = set()
     for file in package.rglob("*.py"):
         path = str(file.relative_to(package))

@@ -61,7 +61,8 @@ def plan_failover(cluster: DrillCluster, profile: FailoverProfile) -> FailoverPl
     Raises:
         PreflightFailed: the cluster cannot be hardened.
     """
-    config, snapshot = cluster.config, _read_snapshot(cluster)
+    config = cluster.config
+    snapshot = _read_snapshot(cluster)
     backends = {check.url: find_backend(snapshot, check.url) for check in config.health if not check.is_tcp}
     edits, left_out = _plan_objects(cluster, snapshot, profile, [*filter(None, backends.values())])
     own = [edit for edit in edits if not edit.owner]
@@ -98,7 +99,9 @@ def _plan_objects(
 ) -> tuple[list[ObjectEdit], list[str]]:
     """Return the edits, and a note for each change that is left out."""
     leased = [database.ref for database in snapshot.postgres if LeaseView.read(cluster.kube, database.ref)]
-    autoscalers, tunings, notes = AutoscalerView.read_all(cluster.kube), [], []
+    autoscalers = AutoscalerView.read_all(cluster.kube)
+    tunings = []
+    notes = []
     for tuning in tune_objects(snapshot, profile, backends, leased):
         if objection := find_objection(tuning, autoscalers):
             notes.append(f"{tuning.target.subject}: left out, because {objection}: {tuning.change}")

@@ -74,7 +74,8 @@ def _longest(series: Sequence[ProbeSeries]) -> float | None:
 
 def too_slow(runs: Sequence[FailoverRun], goal: float, planned: int = 1) -> list[FailoverRun]:
     """Return the last slow run of each drill that misses the goal in over a fifth of its planned runs."""
-    total, misses = Counter(run.drill for run in runs), Counter(run.drill for run in runs if not run.is_within(goal))
+    total = Counter(run.drill for run in runs)
+    misses = Counter(run.drill for run in runs if not run.is_within(goal))
     slow = {run.drill: run for run in runs if not run.is_within(goal)}
     return [run for drill, run in slow.items() if misses[drill] * _RUNS_PER_MISS > max(total[drill], planned)]
 
@@ -160,7 +161,8 @@ def render_result(report: FailoverReport) -> list[str]:
     ]
     lines = format_table(["DRILL", "DOWN", "BEFORE", "AFTER"], rows) if rows else []
     if report.outcome:
-        lost, acknowledged = sum(run.lost for run in report.after), sum(run.acknowledged for run in report.after)
+        lost = sum(run.lost for run in report.after)
+        acknowledged = sum(run.acknowledged for run in report.after)
         lines.append(
             f"{report.outcome}: goal {report.goal:g} s; {lost or 'none'} of {acknowledged} acknowledged writes lost"
         )
@@ -196,6 +198,7 @@ def describe_runs(seconds: Sequence[float]) -> str:
 
 def render_picture(report: FailoverReport) -> str:
     """Return an SVG image with a bar for each median, and a dot for each run."""
-    rows, goals = list(report.comparisons()), report.goals
+    rows = list(report.comparisons())
+    goals = report.goals
     longest = max([*goals.values(), *(seconds for _, _, before, after in rows for seconds in (*before, *after))])
     return render_page("failover.svg", report=report, rows=rows, goals=goals, longest=longest, median=statistics.median)

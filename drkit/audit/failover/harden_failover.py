@@ -84,8 +84,10 @@ def preview_failover(cluster: DrillCluster, request: FailoverRequest) -> Failove
     check_forceable(request.forced)
     if request.runs and not request.plan:
         require_allowed(cluster)
-    verdicts, declared = last_drills(cluster, request.runs or _RECENT_RUNS), cluster.config.failover
-    runs, current = tuple(map(FailoverRun.of, verdicts)), declared.profile if declared else ""
+    verdicts = last_drills(cluster, request.runs or _RECENT_RUNS)
+    declared = cluster.config.failover
+    runs = tuple(map(FailoverRun.of, verdicts))
+    current = declared.profile if declared else ""
     missed = bool(too_slow(runs, request.goal, request.runs))
     report = FailoverReport(cluster=cluster.name, goal=request.goal, profile=current, before=runs)
     if not missed and {verdict.scenario for verdict in verdicts} == set(SCENARIOS):
@@ -128,7 +130,8 @@ def harden_failover(
 
 
 def _conclude(drills: FailoverDrills, report: FailoverReport, runs: int) -> FailoverReport:
-    declared, record = drills.cluster.config.failover, _undo_file(drills.cluster).read()
+    declared = drills.cluster.config.failover
+    record = _undo_file(drills.cluster).read()
     stall = drills.measure_stall(declared.nodes.tolerance) if declared and declared.nodes else None
     report = report.replace(
         profile=declared.profile if declared else "",
@@ -157,7 +160,8 @@ def _apply(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) ->
         plan = plan_failover(cluster, next(profile for profile in PROFILES if profile.name == report.profile))
         if not plan.steps:
             return False
-        file, baseline = _undo_file(cluster), baseline_file(cluster.name)
+        file = _undo_file(cluster)
+        baseline = baseline_file(cluster.name)
         earlier = file.read()
         record = earlier or UndoRecord(baseline=baseline.read(), before=report.before)
         file.write(record.replace(objects=(*record.objects, *plan.objects), checks=(*record.checks, *plan.checks)))
@@ -208,7 +212,8 @@ def undo_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> F
     """
     file = _undo_file(cluster)
     with nullcontext() if plan else _locked(cluster, reporter):
-        record, was_up = file.read(), api_is_up(cluster)
+        record = file.read()
+        was_up = api_is_up(cluster)
         if record is None and cluster.config.failover:
             reporter.warn(f"objects and load balancer keep their settings: their earlier values were in {file.path}")
         steps = _undo_steps(cluster, record or UndoRecord(), reporter)

@@ -37,7 +37,8 @@ _HEADER = "# Written by drkit harden, from failover.nodes in drkit.yaml.\n"
 _MANAGER_OPTION = "kube-controller-manager-arg"
 _RESTART_MARKER = "/run/drkit-failover-restart"
 """Exists while k3s runs with other settings than its files have."""
-_RESTART_SECONDS, HEARTBEAT_WAIT_SECONDS = 300.0, 120.0
+_RESTART_SECONDS = 300.0
+HEARTBEAT_WAIT_SECONDS = 120.0
 _HEARTBEATS = 3
 
 _Files = Mapping[str, bytes | None]
@@ -48,7 +49,8 @@ class _NodeFiles:
     """drkit's drop-ins on one node."""
 
     def __init__(self, cluster: DrillCluster, name: str) -> None:
-        self._api, self._node = cluster.fail_fast_api, cluster.nodes[name]
+        self._api = cluster.fail_fast_api
+        self._node = cluster.nodes[name]
         self._unit = k3s.SERVER_UNIT if name in cluster.servers else _find_agent_unit(self._node)
         settings = read_k3s_settings(self._node, self._unit)
         self.kubelet = f"{settings.data_directory}/{k3s.HEARTBEAT_DROP_IN}"

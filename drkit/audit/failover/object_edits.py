@@ -72,7 +72,8 @@ def plan_edits(api: KubeApi, tunings: Iterable[Tuning]) -> Iterator[ObjectEdit]:
     for tuning in tunings:
         by_path[tuning.target.resource.object_path(*tuning.target.ref)].append(tuning)
     for path, group in by_path.items():
-        target, live = group[0].target, get_if_exists(api, path)
+        target = group[0].target
+        live = get_if_exists(api, path)
         spec = reduce(merge_fields, (tuning.spec for tuning in group))
         patch = ObjectPatch.model_validate(
             {**spec_fix(target, "", spec).patch, "take_over" if live else "create": True}

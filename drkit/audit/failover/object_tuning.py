@@ -93,9 +93,11 @@ def _only_server(snapshot: AuditSnapshot) -> NodeView | None:
 def _place_dns(snapshot: AuditSnapshot, dns: WorkloadView) -> Iterator[Tuning]:
     has_rule = CONTROL_PLANE_LABEL in json.dumps([dns.raw_pod_spec.get(key) for key in ("affinity", "nodeSelector")])
     if _only_server(snapshot) and not has_rule:
-        spec, change = _pods(affinity={"nodeAffinity": agent_only_affinity(dns.raw_pod_spec)}), "run on agents only"
+        spec = _pods(affinity={"nodeAffinity": agent_only_affinity(dns.raw_pod_spec)})
+        change = "run on agents only"
         if dns.required_apart and dns.replicas > len(snapshot.agents):
-            spec, change = spec | {"replicas": len(snapshot.agents)}, f"{change}, one pod on each"
+            spec = spec | {"replicas": len(snapshot.agents)}
+            change = f"{change}, one pod on each"
         yield Tuning(dns, spec, change, "failed lookups while the only server is down", "no DNS without agents")
 
 
@@ -165,7 +167,8 @@ def _evict_sooner(snapshot: AuditSnapshot, workload: WorkloadView, profile: Fail
 
 
 def _probe_sooner(workload: WorkloadView) -> Iterator[Tuning]:
-    probe, limit = workload.readiness_probe, math.prod(_READINESS.values())
+    probe = workload.readiness_probe
+    limit = math.prod(_READINESS.values())
     if probe and probe.period_seconds * probe.failure_threshold <= limit:
         return
     if not (isinstance(workload, DaemonSetView) or workload.replicas > 1):
@@ -183,7 +186,8 @@ def _probe_sooner(workload: WorkloadView) -> Iterator[Tuning]:
 def _promote_sooner(database: PostgresView, profile: FailoverProfile, *, has_lease: bool) -> Iterator[Tuning]:
     loss = "; each failover can lose the last commits" if database.has_asynchronous_replicas else ""
     if database.failover_delay:
-        change, price = f"failoverDelay {database.failover_delay} -> 0", f"a primary that restarts is replaced{loss}"
+        change = f"failoverDelay {database.failover_delay} -> 0"
+        price = f"a primary that restarts is replaced{loss}"
         yield Tuning(database, {"failoverDelay": 0}, change, DETECTION, price)
     duration, deadline, retry = profile.primary_lease
     if has_lease and database.lease_seconds > duration:
@@ -213,7 +217,8 @@ def _reconnect_sooner(pooler: PoolerView, profile: FailoverProfile, *, is_recent
 def _keep_operator_leading(
     snapshot: AuditSnapshot, operator: WorkloadView, profile: FailoverProfile
 ) -> Iterator[Tuning]:
-    server, selector = _only_server(snapshot), fields.strings(operator.raw_pod_spec, "nodeSelector")
+    server = _only_server(snapshot)
+    selector = fields.strings(operator.raw_pod_spec, "nodeSelector")
     if server is None or not selector.items() <= server.labels.items():
         yield from _elect_sooner(snapshot, operator, profile)
     elif CONTROL_PLANE_LABEL not in selector:
@@ -228,7 +233,8 @@ def _keep_operator_leading(
 
 
 def _elect_sooner(snapshot: AuditSnapshot, operator: WorkloadView, profile: FailoverProfile) -> Iterator[Tuning]:
-    container, (duration, deadline) = operator.containers[0], profile.operator_lease
+    container = operator.containers[0]
+    (duration, deadline) = profile.operator_lease
     if not {"--leader-elect", "--leader-elect=true"} & set(container.args):
         return
     yield from _keep_redundant(snapshot, operator, max(operator.replicas, 2))

@@ -15,7 +15,8 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.drill.cluster_health import HEALTH_VIEWS, find_problems
 from drkit.drill.target_cluster import DrillCluster
 
-HEALTHY_SECONDS, STABLE_SECONDS = 300.0, 6.0
+HEALTHY_SECONDS = 300.0
+STABLE_SECONDS = 6.0
 """How long the cluster may take to become healthy, and how long it must stay so: controllers react with a delay."""
 _ELECTION_FACTOR = 5
 """No status changes until a restarted controller manager has been elected, which takes 15 s."""
@@ -93,14 +94,16 @@ def read_problems(cluster: DrillCluster) -> dict[str, str]:
 
 def wait_until_healthy(cluster: DrillCluster, known: set[str], *, after_election: bool = False) -> None:
     """Wait until only the ``known`` subjects have had problems for a while, or raise ``SourceFailed``."""
-    last_problem, since = "", time.monotonic()
+    last_problem = ""
+    since = time.monotonic()
     earliest = since + (_ELECTION_FACTOR * STABLE_SECONDS if after_election else 0.0)
 
     def check() -> None:
         nonlocal last_problem, since
         problems = [text for subject, text in read_problems(cluster).items() if not subject or subject not in known]
         if problems:
-            last_problem, since = "; ".join(first_lines(problems, 3)), time.monotonic()
+            last_problem = "; ".join(first_lines(problems, 3))
+            since = time.monotonic()
         if problems or time.monotonic() < max(earliest, since + STABLE_SECONDS):
             raise NotReady(last_problem)
 

@@ -63,7 +63,8 @@ def _check_image_copy(
     snapshot: AuditSnapshot, workload: WorkloadView, key: str, container: ContainerView
 ) -> Iterator[AuditFinding]:
     if not is_saved_image(snapshot.images, container.image):
-        reason, fix = "images.skip excludes it", Fix("push it to a registry elsewhere, or remove it from images.skip")
+        reason = "images.skip excludes it"
+        fix = Fix("push it to a registry elsewhere, or remove it from images.skip")
     elif full_image_name(container.image) not in snapshot.saved_images:
         reason = "the newest backup does not have it"
         fix = Fix("back the cluster up; a warning says why an image is not saved", commands=("drkit backup cluster",))

@@ -136,7 +136,8 @@ def _check_liveness_before_readiness(snapshot: AuditSnapshot) -> Iterator[AuditF
         container = next((container for container in workload.containers if container.liveness_probe), None)
         if not (container and container.liveness_probe and workload.readiness_probe):
             continue
-        restarted, unready = container.liveness_probe.seconds_to_fail, workload.readiness_probe.seconds_to_fail
+        restarted = container.liveness_probe.seconds_to_fail
+        unready = workload.readiness_probe.seconds_to_fail
         if restarted < unready:
             patch = _probe_timing_patch(container, "livenessProbe", 10, 3)
             yield AuditFinding(

@@ -77,7 +77,8 @@ def _open_range(rule: Any, port: int) -> tuple[int, int] | None:
     first, _, last = fields.text(rule, "port").replace("any", f"1-{_MAX_PORT}").partition("-")
     if not first.isdigit():
         return None
-    low, high = int(first), int(last) if last.isdigit() else int(first)
+    low = int(first)
+    high = int(last) if last.isdigit() else int(first)
     return (low, high) if low <= port <= high else None
 
 

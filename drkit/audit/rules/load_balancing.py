@@ -259,7 +259,8 @@ def _records_for_host(snapshot: AuditSnapshot, host: str) -> list[tuple[str, Any
     """Return a host's record sets with their zone names, falling back to a wildcard."""
     by_name: dict[str, list[tuple[str, Any]]] = {}
     for zone, rrset in _address_rrsets(snapshot):
-        zone_name, name = fields.text(zone, "name"), fields.text(rrset, "name")
+        zone_name = fields.text(zone, "name")
+        name = fields.text(rrset, "name")
         fqdn = zone_name if name == "@" else f"{name}.{zone_name}"
         if _record_values(rrset):
             by_name.setdefault(fqdn, []).append((zone_name, rrset))

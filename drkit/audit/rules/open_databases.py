@@ -85,7 +85,8 @@ def _is_every_pod(snapshot: AuditSnapshot, peer: PolicyPeer) -> bool:
     if peer.namespace_selector is not None:
         return peer.namespace_selector.is_empty and (peer.pod_selector is None or peer.pod_selector.is_empty)
     try:
-        block, excluded = ip_network(peer.cidr), [ip_network(cidr) for cidr in peer.excluded]
+        block = ip_network(peer.cidr)
+        excluded = [ip_network(cidr) for cidr in peer.excluded]
         pods = [ip_network(cidr) for node in snapshot.nodes for cidr in node.pod_ranges]
     except ValueError:
         return False

@@ -29,7 +29,8 @@ from drkit.common.values import Ref
 
 _RUNBOOK: Final = runbook_path("postgres")
 _OPERATOR_NAMES: Final = frozenset({"cloudnative-pg", "cnpg-controller-manager"})
-_OLDEST, _NEWEST = (1, 25), (1, 30)
+_OLDEST = (1, 25)
+_NEWEST = (1, 30)
 """The operator's releases that drkit supports."""
 _ISOLATION_CHECK_SINCE: Final = (1, 27, 0)
 """The first release in which a primary detects its isolation (CloudNativePG: docs/src/instance_manager.md)."""

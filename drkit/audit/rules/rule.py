@@ -14,7 +14,10 @@ from drkit.cluster.views.view import ObjectView
 from drkit.cluster.views.workload_views import WorkloadView
 from drkit.common.findings import Finding, Severity
 
-CRITICAL, HIGH, MEDIUM, LOW = "critical", "high", "medium", "low"
+CRITICAL = "critical"
+HIGH = "high"
+MEDIUM = "medium"
+LOW = "low"
 RISKS: Final = {CRITICAL: Severity.CRITICAL, HIGH: Severity.ERROR, MEDIUM: Severity.WARNING, LOW: Severity.NOTE}
 """The risks of rules, highest first, with the severity of their findings.
 

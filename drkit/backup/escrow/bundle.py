@@ -199,7 +199,8 @@ class Bundle:
     @property
     def borg_keys(self) -> dict[str, str]:
         """The exported Borg keys by vault name."""
-        prefix, suffix = f"{KEYS}/vaults.", ".borg-key"
+        prefix = f"{KEYS}/vaults."
+        suffix = ".borg-key"
         return {
             name.removeprefix(prefix).removesuffix(suffix): content.decode(errors="replace")
             for name, content in self.files.items()

@@ -49,10 +49,8 @@ class CurrentExport(Value):
 
 def check_last_export(config: Config, config_file: Path, copy: Path | None) -> CurrentExport:
     """Return the last export. Raise ``VerificationFailed`` if it is outdated, or if ``copy`` is another one."""
-    last, finding = (
-        last_export(config.cluster.name).read(),
-        compare_escrow(config, loader.read_config_text(config_file)),
-    )
+    last = last_export(config.cluster.name).read()
+    finding = compare_escrow(config, loader.read_config_text(config_file))
     if copy and last and hashlib.sha256(read_encrypted_bundle(copy)).hexdigest() != last.sha256:
         raise VerificationFailed(
             f"{copy} is not the last export, which was created at {format_timestamp(last.created)}",

@@ -263,7 +263,8 @@ def read_reference(reference: SecretReference) -> bytes:
     """Return the content of a secret or a key file, or raise ``ConfigurationError``."""
     if isinstance(reference.value, Secret):
         return f"{secrets.fetch(reference.value, reference.name)}\n".encode()
-    file, name = reference.value, reference.name
+    file = reference.value
+    name = reference.name
     try:
         with file.open("rb") as stream:
             content = stream.read(MAX_ITEM_BYTES + 1)
@@ -308,7 +309,8 @@ def assign_file_names(names: Iterable[str]) -> dict[str, str]:
     paths: dict[str, str] = {}
     for name in names:
         safe_name = key_file_name(name)
-        taken, number = set(paths.values()), 1
+        taken = set(paths.values())
+        number = 1
         path = f"{KEYS}/{safe_name}"
         while path in taken:
             number += 1

@@ -72,7 +72,8 @@ def export_escrow(
     bundle.encrypt(b"", config.escrow.recipients)  # validate the recipients before contacting the vaults
     for copy in open_copies(config).values():
         copy.create_key()
-    material, created = collect_key_material(config, text), now.replace(microsecond=0)
+    material = collect_key_material(config, text)
+    created = now.replace(microsecond=0)
     encrypted = _encrypt_bundle(config, material, created, bundle_file)
     if bundle_file is not None:
         _write(bundle_file, encrypted.armored, "--to")

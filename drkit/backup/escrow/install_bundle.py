@@ -55,7 +55,8 @@ def keep_opened_bundle(file: Path) -> Path:
     The old ``drkit.yaml`` becomes a link, so that commands and processes that still name it follow.
     """
     file = file.resolve()
-    opened, config = file.parent, load_config(file)
+    opened = file.parent
+    config = load_config(file)
     if not (opened / MANIFEST).exists() or not state.is_in_memory(file) or state.is_in_memory(user_config_directory()):
         return file
     # Not the entire directory: by now it may contain the identity, or extracted dumps.

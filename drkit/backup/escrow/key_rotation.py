@@ -28,7 +28,8 @@ from drkit.vault.points import archive_names, signing
 from drkit.vault.points.descriptor import linked_repositories
 
 _PASSPHRASE_BYTES = 32
-NEXT_SUFFIX, PREVIOUS_SUFFIX = ".next", ".before"
+NEXT_SUFFIX = ".next"
+PREVIOUS_SUFFIX = ".before"
 """Suffixes of the files with the pending secret and with earlier passphrases (one per line)."""
 
 
@@ -87,7 +88,8 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
 
 def _change_linked_passphrases(config: Config, name: str, old: str, new: str, reporter: Reporter) -> None:
     """Change the passphrases that are derived from a vault's, for all clusters that use the vault."""
-    before, after = _open_vault(config, name, old), _open_vault(config, name, new)
+    before = _open_vault(config, name, old)
+    after = _open_vault(config, name, new)
     descriptors = [item.name for item in before.archives() if item.name.endswith(f".{archive_names.DESCRIPTOR}")]
     repositories = set(written_repositories(before, archive_names.slug(config.cluster.name)).read())
     for comment in before.comments(descriptors).values():

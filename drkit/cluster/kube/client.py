@@ -76,7 +76,9 @@ class ObjectWatch:
     """
 
     def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
-        self._server, self._path, self._response = server, path, response
+        self._server = server
+        self._path = path
+        self._response = response
         # A duplicate, because urllib3 may close its socket while another thread aborts the watch.
         self._socket = socket.socket(fileno=os.dup(response.fileno()))
 
@@ -87,7 +89,8 @@ class ObjectWatch:
         for line in self._lines():
             try:
                 event = json.loads(line)
-                event_type, obj = event["type"], event["object"]
+                event_type = event["type"]
+                obj = event["object"]
                 if not isinstance(event_type, str) or not isinstance(obj, dict):
                     raise TypeError(event_type)  # noqa: TRY301 - handled like a missing key
             except (ValueError, RecursionError, KeyError, TypeError) as error:
@@ -116,7 +119,8 @@ class ObjectWatch:
                 raise self._stream_error("event exceeds the size limit")
 
     def _status_error(self, status: Object) -> KubeRefused:
-        code, reason = status.get("code"), str(status.get("message") or "no reason given")
+        code = status.get("code")
+        reason = str(status.get("message") or "no reason given")
         number = code if isinstance(code, int) else 0
         error_type = KubeExpired if number == HTTPStatus.GONE else KubeRefused
         return error_type(number, f"the API at {self._server} ended the watch of {self._path}: {reason}", "", reason)
@@ -174,10 +178,12 @@ class HttpApi:
 
     def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
         query = {"labelSelector": selector} if selector else {}
-        token, limit = "", PAGE_SIZE
+        token = ""
+        limit = PAGE_SIZE
         while True:
             page, limit = self._get_page(path, query | ({"continue": token} if token else {}), limit)
-            metadata, items = page.get("metadata"), page.get("items")
+            metadata = page.get("metadata")
+            items = page.get("items")
             if not isinstance(metadata, dict) or not _are_objects(items):
                 self._raise_malformed(path)
             page["items"] = items or []

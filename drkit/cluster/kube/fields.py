@@ -107,7 +107,8 @@ def selector_matches(selector: Mapping[str, Any], object_labels: Mapping[str, st
 
 
 def _expression_matches(expression: Any, object_labels: Mapping[str, str]) -> bool:
-    key, values = text(expression, "key"), items(expression, "values")
+    key = text(expression, "key")
+    values = items(expression, "values")
     match text(expression, "operator"):
         case "In":
             return object_labels.get(key) in values

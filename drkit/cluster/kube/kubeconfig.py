@@ -130,7 +130,8 @@ def describe_local_actions(path: Path, content: bytes) -> list[str]:
 
 
 def _load_context(path: Path, content: bytes, context: str, *, remote: bool) -> ApiAccess:
-    document, config = _parse_document(path, content), official_client().config
+    document = _parse_document(path, content)
+    config = official_client().config
     if not context and not document.get("current-context"):
         raise ConfigurationError(
             f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
@@ -217,7 +218,8 @@ def _parse_credentials(path: Path, user: Mapping[str, Any]) -> KubeCredentials:
     for unsupported, reason in _UNSUPPORTED_AUTH.items():
         if user.get(unsupported):
             raise ConfigurationError(f"{path}: users: {reason}")
-    certificate, key = _read_pem(path, user, "client-certificate"), _read_pem(path, user, "client-key")
+    certificate = _read_pem(path, user, "client-certificate")
+    key = _read_pem(path, user, "client-key")
     if bool(certificate) != bool(key):
         raise ConfigurationError(f"{path}: users: client-certificate and client-key: one of them is missing")
     if key:
@@ -291,7 +293,9 @@ def load_in_cluster_access(environment: Mapping[str, str] = os.environ, director
             "cluster.kubeconfig: in-cluster: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is missing or invalid",
             _IN_CLUSTER_HINT,
         )
-    kubernetes, token, authority = official_client(), directory / "token", directory / "ca.crt"
+    kubernetes = official_client()
+    token = directory / "token"
+    authority = directory / "ca.crt"
     loaded = kubernetes.client.Configuration()
     try:
         kubernetes.config.incluster_config.InClusterConfigLoader(token, authority, environ=environment).load_and_set(

@@ -12,7 +12,9 @@ from drkit.cluster.kube.api import Object, Resource
 from drkit.common.disclosure.hidden_values import HIDDEN, show_on_request
 from drkit.common.disclosure.object_values import is_public_value
 
-ADDED, REMOVED, CHANGED = "added", "removed", "changed"
+ADDED = "added"
+REMOVED = "removed"
+CHANGED = "changed"
 MAX_VALUE_LENGTH: Final = 80
 _ABSENT: Final = object()
 _PLAIN_KEY: Final = re.compile(r"[A-Za-z0-9_-]+\Z")

@@ -40,7 +40,11 @@ if TYPE_CHECKING:
     from websockets.sync.client import ClientConnection
 
 
-_STDIN, _STDOUT, _STDERR, _STATUS, _CLOSE = 0, 1, 2, 3, 255
+_STDIN = 0
+_STDOUT = 1
+_STDERR = 2
+_STATUS = 3
+_CLOSE = 255
 _PING_SECONDS = 20.0
 _BLOCK = 32 * 1024
 _MAX_STATUS_BYTES = 64 * 1024
@@ -105,7 +109,8 @@ class WebSocketProcess:
     """A ``PodProcess`` whose output goes through a pipe, so that a slow reader applies backpressure."""
 
     def __init__(self, websocket: ClientConnection, label: str, marker: bytes) -> None:
-        self._websocket, self._label = websocket, label
+        self._websocket = websocket
+        self._label = label
         self._output = _MarkerFilter(marker)
         self._stderr: deque[bytes] = deque()
         self._stderr_size = 0
@@ -190,7 +195,8 @@ class WebSocketProcess:
                     self._handle_message(self._websocket.recv(), pipe.fileno())
         except ConnectionClosed as error:
             if not self._status:
-                self._failure, self._disconnected = f"the connection was lost: {error}", True
+                self._failure = f"the connection was lost: {error}"
+                self._disconnected = True
         except OSError as error:  # the reader closed the pipe
             self._failure = f"cannot forward its output: {error.strerror}"
 
@@ -198,7 +204,8 @@ class WebSocketProcess:
         if isinstance(message, str) or not message:
             self._failure = "the API sent an invalid message"
             return
-        channel, data = message[0], message[1:]
+        channel = message[0]
+        data = message[1:]
         if channel == _STDOUT:
             write_all(pipe, memoryview(self._output.feed(data)))
         elif channel == _STDERR:

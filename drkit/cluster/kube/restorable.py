@@ -131,7 +131,8 @@ def _skip_dependent(obj: Object, kind: Resource) -> str:
     for owner in fields.items(obj, "metadata", "ownerReferences"):
         if fields.at(owner, "controller") is not True:
             continue
-        group, owner_kind = fields.api_group(owner), fields.text(owner, "kind")
+        group = fields.api_group(owner)
+        owner_kind = fields.text(owner, "kind")
         if not group and owner_kind in {"Pod", "Node"} and _is_machine_state(obj, owner):
             return SkipRule.NODE_STATE
         if (owner_kind, kind.kind) == ("PersistentVolumeClaim", "Pod"):  # it only mounts the volume for a backup
@@ -254,7 +255,8 @@ def _skip_lease(obj: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
-    labels, annotations = fields.mapping(metadata, "labels"), fields.mapping(metadata, "annotations")
+    labels = fields.mapping(metadata, "labels")
+    annotations = fields.mapping(metadata, "annotations")
     generated = (
         labels.get("endpoints.kubernetes.io/managed-by") == "endpoint-controller"
         or "endpoints.kubernetes.io/last-change-trigger-time" in annotations

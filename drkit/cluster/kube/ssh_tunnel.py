@@ -36,7 +36,8 @@ class SshTransport:
     """
 
     def __init__(self, servers: Sequence[Node], limits: RequestLimits = DEFAULT_LIMITS) -> None:
-        self._servers, self._limits = servers, limits
+        self._servers = servers
+        self._limits = limits
         self._lock = threading.Lock()
         self._cleanup = ExitStack()
         self._tunnel: tuple[HttpTransport, tuple[str, int]] | None = None

@@ -104,7 +104,9 @@ class TokenBucket:
     """A thread-safe rate limiter."""
 
     def __init__(self, rate: float, clock: Clock, pause: Callable[[float], None]) -> None:
-        self._rate, self._clock, self._pause = rate, clock, pause
+        self._rate = rate
+        self._clock = clock
+        self._pause = pause
         self._lock = threading.Lock()
         self._tokens = 2 * rate
         self._updated_at = clock.monotonic()
@@ -159,7 +161,8 @@ class HttpTransport:
         name: str = "",
     ) -> None:
         self.server = name or access.server
-        self._access, self._limits = access, limits
+        self._access = access
+        self._limits = limits
         self._url = urlsplit(access.server)
         self._credentials = CredentialProvider(access, clock)
         self._rate_limiter = TokenBucket(limits.rate, clock, pause)
@@ -268,7 +271,8 @@ class HttpTransport:
     def _call(
         self, client: Any, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None
     ) -> Iterator[HTTPResponse]:
-        started, response = time.monotonic(), None
+        started = time.monotonic()
+        response = None
         try:
             response = client.call_api(
                 method,

@@ -157,8 +157,11 @@ def is_port_open(host: str, port: int) -> bool:
 
 def describe_node(node: Object) -> dict[str, Any]:
     """Return the settings, addresses and machine details of a Node object that a rebuild needs."""
-    metadata, spec, status = node["metadata"], node.get("spec", {}), node.get("status", {})
-    info, capacity = status.get("nodeInfo", {}), status.get("capacity", {})
+    metadata = node["metadata"]
+    spec = node.get("spec", {})
+    status = node.get("status", {})
+    info = status.get("nodeInfo", {})
+    capacity = status.get("capacity", {})
     return {
         "name": metadata["name"],
         "labels": metadata.get("labels", {}),

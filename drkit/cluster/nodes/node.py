@@ -251,8 +251,12 @@ class WatchedProcess:
         assert child.stdin is not None  # noqa: S101 - opened by spawn
         assert child.stdout is not None  # noqa: S101 - opened by spawn
         assert child.stderr is not None  # noqa: S101 - opened by spawn
-        self._child, self._program, self._on_lost_status = child, f"{node}: {argv[0]}", on_lost_status
-        self._node, self._argv, self._started = node, argv, time.monotonic()
+        self._child = child
+        self._program = f"{node}: {argv[0]}"
+        self._on_lost_status = on_lost_status
+        self._node = node
+        self._argv = argv
+        self._started = time.monotonic()
         self._stdin: IO[bytes] = child.stdin
         self._stdout: IO[bytes] = child.stdout
         self._stderr = process.TailReader(child.stderr)

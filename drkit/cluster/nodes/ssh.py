@@ -45,11 +45,13 @@ class SshNode(WatchedNode):
 
     def __init__(self, name: str, address: str, ssh: SshConfig) -> None:
         super().__init__(name)
-        self._address, self._ssh = address, ssh
+        self._address = address
+        self._ssh = ssh
         user = f"{ssh.user}@" if ssh.user else ""
         port = f":{ssh.port}" if ssh.port else ""
         self._label = f"node {name} ({user}{address}{port})"
-        self._connect_lock, self._session_lock = threading.Lock(), threading.Lock()
+        self._connect_lock = threading.Lock()
+        self._session_lock = threading.Lock()
         self._connections: list[SshConnection] = []
 
     def close(self) -> None:
@@ -113,7 +115,8 @@ class _RemoteCommand:
         widen_pipe(self._output.fileno())
         self._channel: Channel | None = None
         self._status = _STATUS_LOST
-        self._killed, self._ended = threading.Event(), threading.Event()
+        self._killed = threading.Event()
+        self._ended = threading.Event()
         threading.Thread(target=self._run, args=(open_session, command), name="ssh stdout", daemon=True).start()
 
     def poll(self) -> int | None:

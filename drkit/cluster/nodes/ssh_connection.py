@@ -68,7 +68,9 @@ class SshConnection:
     """
 
     def __init__(self, label: str, address: str, ssh: SshConfig, *, timeout: float) -> None:
-        self._label, self._ssh, self._timeout = label, ssh, timeout
+        self._label = label
+        self._ssh = ssh
+        self._timeout = timeout
         self._lock = threading.Lock()
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._closed = False
@@ -310,7 +312,8 @@ class _Transport(paramiko.Transport):
     packetizer: _Packetizer
 
     def _parse_channel_open_success(self: Any, message: paramiko.Message) -> None:
-        channel, remote_id = self._channels.get(message.get_int()), message.get_bytes(4)
+        channel = self._channels.get(message.get_int())
+        remote_id = message.get_bytes(4)
         if channel is None:  # opening it timed out, and paramiko would leave it open on the node
             self._send_message(paramiko.Message(cMSG_CHANNEL_CLOSE + remote_id))
             return

@@ -292,7 +292,8 @@ class PsqlSession:
     """
 
     def __init__(self, running: PodProcess, cleanup: Callable[[], None]) -> None:
-        self._running, self._cleanup = running, cleanup
+        self._running = running
+        self._cleanup = cleanup
         self._lines: deque[bytes] = deque()
         self._rest: list[bytes] = []
         self._bytes_left = math.inf

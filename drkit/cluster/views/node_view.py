@@ -12,7 +12,8 @@ from drkit.common.values import Timestamp
 CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
 _MASTER_LABEL = "node-role.kubernetes.io/master"
 _ETCD_LABEL = "node-role.kubernetes.io/etcd"
-INTERNAL_IP, _EXTERNAL_IP = "InternalIP", "ExternalIP"
+INTERNAL_IP = "InternalIP"
+_EXTERNAL_IP = "ExternalIP"
 
 
 class NodeAddress(View):

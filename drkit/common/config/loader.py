@@ -88,7 +88,8 @@ def load_config(path: Path) -> Config:
     Raises:
         ConfigurationError: the file is unreadable or invalid.
     """
-    directory, config = path.resolve().parent, validate_config(path, read_config_text(path))
+    directory = path.resolve().parent
+    config = validate_config(path, read_config_text(path))
     if component := own_component():
         config = for_component(for_pods(config, read_pod_setup(path)), component)
     return _resolve_paths(config, lambda relative: directory / relative.expanduser()).with_wal_vault()
@@ -181,7 +182,8 @@ def with_trusted_key(text: str, key: str) -> str:
         return f'{text.rstrip()}\n{TRUSTED_KEYS}:\n  - "{key}"\n'
     lines = text.splitlines(keepends=True)
     line, column = keys.lc.item(0)
-    before, after = lines[line][:column], lines[line][column:]
+    before = lines[line][:column]
+    after = lines[line][column:]
     is_flow = keys.fa.flow_style()
     lines[line] = f'{before}"{key}", {after}' if is_flow else f'{before}"{key}"\n{before}{after}'
     return "".join(lines)

@@ -8,7 +8,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BaseModel, ConfigDict, Discriminator, Field, JsonValue, Tag
 
 _NAME = r"^[A-Za-z0-9][A-Za-z0-9.:_-]*$"
-_OBJECT, _CHART = "object-patch", "chart-patch"
+_OBJECT = "object-patch"
+_CHART = "chart-patch"
 PATCH_TAGS = frozenset({_OBJECT, _CHART, "dict", "list"})
 """Parts of pydantic's error locations that are not keys in the file. The last two come from ``JsonValue``."""
 

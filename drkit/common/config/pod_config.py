@@ -24,7 +24,8 @@ COMPONENT_VARIABLE = "DRKIT_COMPONENT"
 """The chart sets it to the pod's label ``app.kubernetes.io/component``."""
 DRILLS_COMPONENT = "drills"
 KEYS_DIRECTORY = Path("keys")
-SETUP_KEY, DATABASES_SIGNING_KEY = "setup.json", "signing_key.databases"
+SETUP_KEY = "setup.json"
+DATABASES_SIGNING_KEY = "signing_key.databases"
 AUTHORITIES_KEY = "authorities.pem"
 """The chart names this file in ``SSL_CERT_FILE``. The image's public authorities stay trusted."""
 BUNDLE_KEY = "escrow.age"
@@ -147,7 +148,8 @@ def _child(node: Any, key: str | int) -> Any:
 def _replace(node: Any, path: KeyPath, value: Any) -> Any:
     if not path:
         return value
-    key, child = path[0], _replace(_child(node, path[0]), path[1:], value)
+    key = path[0]
+    child = _replace(_child(node, path[0]), path[1:], value)
     if isinstance(node, BaseModel):
         return node.model_copy(update={str(key): child})
     copy = node.copy()

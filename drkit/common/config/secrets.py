@@ -48,9 +48,11 @@ def fetch(secret: Secret, name: str) -> str:
         value: str | None = _from_file(secret.file, name)
         origin = str(secret.file)
     elif secret.env is not None:
-        value, origin = os.environ.get(secret.env), f"the environment variable {secret.env}"
+        value = os.environ.get(secret.env)
+        origin = f"the environment variable {secret.env}"
     else:
-        value, origin = _from_command(secret, name), "the command"
+        value = _from_command(secret, name)
+        origin = "the command"
     if value is None:
         raise ConfigurationError(
             f"{name}: {origin} is not set",

@@ -65,7 +65,8 @@ def parse_daily_window(value: Any) -> DailyWindow:
     match = _HOURS.fullmatch(value) if isinstance(value, str) else None
     if match is None:
         raise ValueError("expected hours of a day, such as 01:00-05:00 or 01:00-05:00 Europe/Berlin")
-    begin, end = int(match[1]) * 60 + int(match[2]), int(match[3]) * 60 + int(match[4])
+    begin = int(match[1]) * 60 + int(match[2])
+    end = int(match[3]) * 60 + int(match[4])
     if end > _MINUTES_PER_DAY or begin == end:
         raise ValueError("expected hours of a day that begin and end at different times, up to 24:00")
     return DailyWindow(begin, end, _validate_zone(match[5] or "UTC"))

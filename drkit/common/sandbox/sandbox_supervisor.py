@@ -30,13 +30,18 @@ BUBBLEWRAP = "bubblewrap"
 LANDLOCK = "Landlock"
 
 _DEVICES = ("/dev/null", "/dev/random", "/dev/urandom", "/dev/zero")
-_SET_PDEATHSIG, _SET_CHILD_SUBREAPER, _SET_NO_NEW_PRIVS = 1, 36, 38
+_SET_PDEATHSIG = 1
+_SET_CHILD_SUBREAPER = 36
+_SET_NO_NEW_PRIVS = 38
 _SIGNALS = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 _GRACE_SECONDS = 1.0
 
 # The numbers are the same on all processors (asm-generic/unistd.h, linux/landlock.h).
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_VERSION, _PATH_BENEATH = 1, 1
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+_VERSION = 1
+_PATH_BENEATH = 1
 _EXECUTE, _WRITE, _READ, _LIST, _TRUNCATE, _RESOLVE_UNIX = (1 << bit for bit in (0, 1, 2, 3, 14, 16))
 _FILE_RIGHTS = _EXECUTE | _WRITE | _READ | _TRUNCATE
 _RIGHTS_SINCE = {1: 13, 2: 14, 3: 15, 5: 16, 9: 17}
@@ -48,9 +53,12 @@ _SCOPES = 0b11
 _libc = ctypes.CDLL(None, use_errno=True)
 
 # From sys/socket.h and linux/sched.h.
-_AF_UNIX, _SOCK_STREAM, _SOCK_TYPE_MASK = 1, 1, 0xF
+_AF_UNIX = 1
+_SOCK_STREAM = 1
+_SOCK_TYPE_MASK = 0xF
 _CLONE_NAMESPACES = 0x7E020000
-_INT, _SIGN = 0xFFFFFFFF, 0x80000000
+_INT = 0xFFFFFFFF
+_SIGN = 0x80000000
 
 _ALLOWED_SYSCALLS = """
     read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek close close_range dup dup2 dup3

@@ -98,7 +98,9 @@ def read_log_end(log: Path) -> str:
 
 def make_directories(root: Path, user: str | None) -> tuple[Path, Path, Path]:
     """Create the directories for the server, its socket and unpacked dumps, all closed to other local users."""
-    directory, sockets, dumps = root / "server", root / "socket", root / "dumps"
+    directory = root / "server"
+    sockets = root / "socket"
+    dumps = root / "dumps"
     for path in (directory, sockets, dumps):
         path.mkdir(mode=0o700)
     if user is not None:

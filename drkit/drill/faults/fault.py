@@ -147,7 +147,8 @@ class NodeFault(ABC):
     """Whether the fault persists after a reboot has removed its timer. See ``PERSISTENT_DIR``."""
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
-        self.target, self.options = injection.target, injection.options
+        self.target = injection.target
+        self.options = injection.options
         self.context = context
         self.node = context.node(injection.target)
         self.timer = RevertTimer(self.node, context.name(number))
@@ -202,7 +203,8 @@ class ProviderFault(ABC):
     powers_off: ClassVar[bool]
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
-        self.target, self.context = injection.target, context
+        self.target = injection.target
+        self.context = context
         self.power = context.provider()
         self.name = context.name(number)
 

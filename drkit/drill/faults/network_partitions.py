@@ -223,7 +223,8 @@ def _parse_remote(address: str) -> HostPort | None:
 
 
 def _connection_rules(endpoints: Sequence[HostPort]) -> tuple[list[str], list[str]]:
-    incoming, outgoing = [], []
+    incoming = []
+    outgoing = []
     for host, port in endpoints:
         incoming += [f"{match} tcp sport {port}" for match in match_expressions("saddr", [host])]
         outgoing += [f"{match} tcp dport {port}" for match in match_expressions("daddr", [host])]

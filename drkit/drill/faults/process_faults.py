@@ -107,7 +107,8 @@ systemctl is-active --quiet {unit} || systemctl start --no-block {unit}
 
 OLD_SUFFIX = ".old"
 _BLOCK_BYTES = 1024 * 1024
-_UPLOAD_SECONDS, _MARGIN_SECONDS = 1800.0, 60.0
+_UPLOAD_SECONDS = 1800.0
+_MARGIN_SECONDS = 60.0
 """The binary (about 70 MB) is uploaded to all nodes before the first injection. Timers must allow for that."""
 _BINARY_PATH = 'readlink -f "$(command -v k3s)"'
 _CHECKSUM = 'sha256sum "$1" | cut -d" " -f1'

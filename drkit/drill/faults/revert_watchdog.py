@@ -139,7 +139,8 @@ class HostWatchdog:
     """
 
     def __init__(self, node: Node, fallbacks: Sequence[Node] = (), affected_nodes: Collection[str] = ()) -> None:
-        self._nodes, self._affected_nodes = (node, *fallbacks), frozenset(affected_nodes)
+        self._nodes = (node, *fallbacks)
+        self._affected_nodes = frozenset(affected_nodes)
 
     def avoiding(self, affected_nodes: Collection[str]) -> HostWatchdog:
         first, *others = self._nodes
@@ -169,7 +170,8 @@ class HostWatchdog:
 
     def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Arm the timer. The token is kept in a root-only file in memory until the revert."""
-        remote_revert, timer = power.revert_script(note.original), self._timer(note)
+        remote_revert = power.revert_script(note.original)
+        timer = self._timer(note)
         if remote_revert is None or timer is None:
             raise PreflightFailed(self.find_obstacle(note, power))
         # Wrap the script in a function, so that its `return` does not skip the marker.

@@ -76,7 +76,10 @@ class FaultHistory:
 
 def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHistory:
     """Return the course of the drill's faults. ``phases`` must be in chronological order."""
-    results, unconfirmed, ended_early, revert_starts = [], [], [], []
+    results = []
+    unconfirmed = []
+    ended_early = []
+    revert_starts = []
     for number, injection in enumerate(drill.injections):
         by_phase: dict[str, FaultPhase] = {}
         for phase in phases:

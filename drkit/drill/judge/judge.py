@@ -53,10 +53,13 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         ValueError: the entries are not a valid drill record.
     """
     grouped = group_entries(list(entries))
-    begin, drill = grouped.begin, _with_control_probe(grouped.begin.drill)
+    begin = grouped.begin
+    drill = _with_control_probe(grouped.begin.drill)
     ended = grouped.last_at if grouped.end is None else grouped.end.at
-    history, events = build_fault_history(drill, grouped.phases), time_events(begin, grouped.events)
-    promoted, rescheduled = find_promotions(events, history), find_rescheduled_pods(drill, events, history)
+    history = build_fault_history(drill, grouped.phases)
+    events = time_events(begin, grouped.events)
+    promoted = find_promotions(events, history)
+    rescheduled = find_rescheduled_pods(drill, events, history)
     recoveries = list_recoveries(promoted, rescheduled, history)
     ledger_checks = check_ledgers(drill, grouped)
     results, findings = _judge_series(drill, grouped, history, collect_causes(drill, events, history), ended)
@@ -149,10 +152,12 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory
             yield invalid("the fault was never reverted, so recovery could not be checked")
         return
     healthy_since: float | None = None
-    message, checked = "", False
+    message = ""
+    checked = False
     for health in grouped.steady:
         if health.when == AFTER and health.at >= history.last_reverted:
-            checked, message = True, health.message
+            checked = True
+            message = health.message
             healthy_since = (health.at if healthy_since is None else healthy_since) if health.healthy else None
     if not checked:
         yield invalid("cluster health was not recorded after the fault")

@@ -49,7 +49,8 @@ from drkit.drill.verdict import (
 )
 
 _FAILURE_TAINTS = ("not-ready", "unreachable")
-_STATUS_LAG_SECONDS, _WATCH_LAG_SECONDS = 1.0, 0.5
+_STATUS_LAG_SECONDS = 1.0
+_WATCH_LAG_SECONDS = 0.5
 """How long after the first success an event may be observed and still count as its cause.
 
 A new primary serves requests before the cluster status names it. Other events are delayed only by the watch.
@@ -62,7 +63,8 @@ _RETURN_SECONDS = 3.0
 """How long a new endpoint may take to receive its first request."""
 _CONNTRACK_SECONDS = 120.0
 """Linux's nf_conntrack_tcp_timeout_syn_sent. kube-proxy deletes no TCP entries (Kubernetes issue 101607)."""
-_RECONNECT_SECONDS, _POOLED_RECONNECT_SECONDS = 15.0, 32.0
+_RECONNECT_SECONDS = 15.0
+_POOLED_RECONNECT_SECONDS = 32.0
 """The longest time that counts as reconnection. PgBouncer by default tries a server for 15 s, then pauses for 15 s."""
 
 _Step = tuple[str, float, str]
@@ -152,7 +154,8 @@ class _CauseSearch:
 
     def _fits_stale_conntrack(self) -> bool:
         """Return whether only some requests failed, while a reused source port could still lead to a lost pod."""
-        begin, removals = self.outage.first_failure, self._on_path(self.events.ends[ENDPOINTS])
+        begin = self.outage.first_failure
+        removals = self._on_path(self.events.ends[ENDPOINTS])
         is_recent = any(0 < begin - timed.at <= _CONNTRACK_SECONDS for timed in removals)
         is_partial = self.outage.flapped > self.outage.failed
         return is_recent and is_partial and errors_fit_cause(self._errors(begin, self.end), ENDPOINTS)
@@ -201,7 +204,8 @@ class _CauseSearch:
         return OTHER, at, f"no failure detection was observed before {name}"
 
     def _wait_steps(self, wait: TimedEvent) -> Iterator[_Step]:
-        started, details = wait_start(wait), wait.event.details
+        started = wait_start(wait)
+        details = wait.event.details
         promoted = self._latest(PROMOTION, started + _SAMPLING_ERROR_SECONDS)
         if promoted is not None:
             yield from self._steps_until(PROMOTION, promoted)
@@ -337,7 +341,8 @@ def waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
     primaries: dict[str, object] = {}
     waits = []
     for timed in events:
-        cluster, details = timed.event.subject, timed.event.details
+        cluster = timed.event.subject
+        details = timed.event.details
         instance = details.get("instance")
         if timed.kind == record.NEW_PRIMARY:
             primaries[cluster] = details.get("to")

@@ -18,7 +18,8 @@ from drkit.drill.verdict import Outage, ProbeSeries, exceeded, format_seconds, n
 
 LATE_SECONDS = 0.010
 """How late a request may be sent and still count as on schedule."""
-_OUTLIER_NEIGHBORS, _OUTLIER_SHARE = 20, 0.1
+_OUTLIER_NEIGHBORS = 20
+_OUTLIER_SHARE = 0.1
 """A slow request is an outlier if, among this many requests on either side, at most this share is slow."""
 _MAX_REPORTED_ERRORS = 2
 """How many of the most frequent errors are reported for an outage."""
@@ -79,7 +80,9 @@ def find_outages(
             if current is None:
                 current = _OpenOutage(index, index)
             else:
-                current.last_index, current.failed, current.successes = index, current.failed + 1, 0
+                current.last_index = index
+                current.failed = current.failed + 1
+                current.successes = 0
         elif current is not None:
             current.successes += 1
             if current.successes == criteria.required_successes:
@@ -101,9 +104,11 @@ def _mark_served(requests: Sequence[SentRequest], criteria: OutageCriteria) -> l
     deadlines = [request.due + criteria.baseline_latency + criteria.tolerance for request in requests]
     late = [not request.ok or request.at > end for request, end in zip(requests, deadlines, strict=True)]
     late_counts = [0, *accumulate(late)]
-    served, soonest = [], math.inf
+    served = []
+    soonest = math.inf
     for index in reversed(range(len(requests))):
-        first, last = max(0, index - _OUTLIER_NEIGHBORS), min(len(requests), index + _OUTLIER_NEIGHBORS + 1)
+        first = max(0, index - _OUTLIER_NEIGHBORS)
+        last = min(len(requests), index + _OUTLIER_NEIGHBORS + 1)
         rare = late_counts[last] - late_counts[first] <= max(1, _OUTLIER_SHARE * (last - first))
         served.append(not late[index] or (requests[index].ok and rare and soonest <= deadlines[index]))
         if requests[index].ok:
@@ -118,11 +123,13 @@ def _close_outage(
     criteria: OutageCriteria,
     skipped: Sequence[UnsentRequest],
 ) -> Outage:
-    first, last = requests[outage.first_index], requests[outage.last_index]
+    first = requests[outage.first_index]
+    last = requests[outage.last_index]
     until = requests[-1] if success is None else requests[success]
     successes = requests[success : success + criteria.required_successes] if success is not None else ()
     ended = min((max(request.due, request.at - criteria.baseline_latency) for request in successes), default=until.due)
-    gap_at_start, gap_at_end = _count_skipped_before(first, skipped), _count_skipped_before(until, skipped)
+    gap_at_start = _count_skipped_before(first, skipped)
+    gap_at_end = _count_skipped_before(until, skipped)
     if last.ok or until.at - until.due > criteria.baseline_latency + criteria.interval:
         gap_at_end = 0  # a delayed response marks the exact end
     sent = (len(requests) if success is None else success) - outage.first_index

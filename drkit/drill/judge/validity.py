@@ -154,7 +154,8 @@ def _check_steady_state(spec: ExpectedSeries, requests: Sequence[SentRequest], t
 
 
 def _check_resolution(spec: ExpectedSeries) -> Iterator[Finding]:
-    window, interval = spec.probe.window, spec.probe.every
+    window = spec.probe.window
+    interval = spec.probe.every
     if window and window < interval:
         yield invalid(
             f"{spec.name}: a window of {format_seconds(window)} cannot be measured"
@@ -237,8 +238,10 @@ def _check_gaps(
     spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest], times: RunTimes
 ) -> Iterator[Finding]:
     """Detect requests that are missing from the record."""
-    missing, first_missing = 0, 0
-    interval, timeout = spec.probe.every, spec.probe.timeout
+    missing = 0
+    first_missing = 0
+    interval = spec.probe.every
+    timeout = spec.probe.timeout
     scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
     ordered = sorted(scheduled, key=lambda request: request.number)
     for earlier, later in pairwise(ordered):
@@ -305,7 +308,8 @@ def check_adjacent_tunnel_failures(
         after = (
             max(0.0, end - outage.last_failure - spec.probe.every) if _tunnel_downtime_before(requests, end) else 0.0
         )
-        shortest, longest = outage.observed_seconds - after, outage.seconds + before
+        shortest = outage.observed_seconds - after
+        longest = outage.seconds + before
         if shortest <= window < longest:
             yield invalid(
                 f"{spec.name} was down for {format_seconds(max(0.0, shortest))} to {format_seconds(longest)},"
@@ -324,7 +328,8 @@ def _tunnel_downtime_before(requests: Sequence[SentRequest], due: float) -> floa
 
 
 def _longest_tunnel_downtime(requests: Sequence[SentRequest]) -> float:
-    longest, start = 0.0, None
+    longest = 0.0
+    start = None
     for request in requests:
         if start is not None:
             longest = max(longest, request.due - start)

@@ -58,7 +58,8 @@ def create_client(spec: ConfiguredProbe, tunnels: TunnelAddresses, parent: Addre
         ConfigurationError: the connection settings are not supported.
         ValueError: a certificate is invalid.
     """
-    probe, request = spec.probe, spec.request
+    probe = spec.probe
+    request = spec.request
     if isinstance(request, HttpRequest):
         return HttpProbeClient(request, tunnels)
     if isinstance(request, TcpRequest):

@@ -72,7 +72,8 @@ class HttpProbeClient:
         headers: Mapping[str, str] | None = None,
     ) -> None:
         parts = urlsplit(request.url)
-        secure, host = parts.scheme == "https", parts.hostname or ""
+        secure = parts.scheme == "https"
+        host = parts.hostname or ""
         self._dialer = Dialer(request.connect or ProbeAddress(host, parts.port or (443 if secure else 80)), tunnels)
         self._context = (context or create_tls_context(request.authority)) if secure else None
         self._server_name = (server_name or host) if secure else None
@@ -105,7 +106,9 @@ class HttpProbeConnection(StreamConnection):
 
     def __init__(self, stream: ProbeStream, request: h11.Request, accept: tuple[int, int], https_prefix: bytes) -> None:
         super().__init__(stream)
-        self._request, self._accept, self._https_prefix = request, accept, https_prefix
+        self._request = request
+        self._accept = accept
+        self._https_prefix = https_prefix
         self._state = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
 
     @property
@@ -135,13 +138,15 @@ class HttpProbeConnection(StreamConnection):
 
     async def _read_response(self) -> tuple[int, bytes]:
         """Read a complete response and return its status and ``Location`` header."""
-        status, location = 0, b""
+        status = 0
+        location = b""
         while True:
             event = self._state.next_event()
             if event is h11.NEED_DATA:
                 await self._feed()
             elif isinstance(event, h11.Response):
-                status, location = event.status_code, dict(event.headers).get(b"location", b"")
+                status = event.status_code
+                location = dict(event.headers).get(b"location", b"")
             elif isinstance(event, h11.EndOfMessage):
                 return status, location
             elif isinstance(event, h11.ConnectionClosed):
@@ -185,8 +190,10 @@ class TcpProbeClient:
 
     def __init__(self, request: TcpRequest, tunnels: TunnelAddresses, timeout: float) -> None:
         self._dialer = Dialer(request.connect, tunnels)
-        self._payload, self._expect = request.send.encode(), request.expect.encode()
-        self._timeout, self._request = timeout, request
+        self._payload = request.send.encode()
+        self._expect = request.expect.encode()
+        self._timeout = timeout
+        self._request = request
         self._context = create_tls_context("") if request.server_name else None
 
     async def open(self) -> TcpProbeConnection:
@@ -202,7 +209,8 @@ class TcpProbeConnection(StreamConnection):
 
     def __init__(self, stream: ProbeStream, payload: bytes, expect: bytes) -> None:
         super().__init__(stream)
-        self._payload, self._expect = payload, expect
+        self._payload = payload
+        self._expect = expect
 
     async def request(self, row: int | None) -> ProbeReply:  # noqa: ARG002 - required by the protocol
         if self._payload:

@@ -105,7 +105,8 @@ class RecordWriter:
     """
 
     def __init__(self, recorder: Recorder, on_error: Callable[[OSError], None]) -> None:
-        self._recorder, self._on_error = recorder, on_error
+        self._recorder = recorder
+        self._on_error = on_error
         self._queue: SimpleQueue[tuple[RecordEntry, bool] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="writer")
         self._thread.start()
@@ -162,9 +163,13 @@ class SeriesRunner:
         on_error: Callable[[BaseException], None],
         on_started: Callable[[], None],
     ) -> None:
-        self._timetable, self._client, self._timeout = timetable, client, timeout
-        self._recorder, self._writer = recorder, writer
-        self._on_error, self._on_started = on_error, on_started
+        self._timetable = timetable
+        self._client = client
+        self._timeout = timeout
+        self._recorder = recorder
+        self._writer = writer
+        self._on_error = on_error
+        self._on_started = on_started
         self._loop = asyncio.get_running_loop()
         self._send = self._send_on_session if timetable.session else self._send_on_new_connection
         self._next_number = 0
@@ -229,12 +234,16 @@ class SeriesRunner:
         if number == 0:
             self._on_started()
         row = self._timetable.row_of(number)
-        outcome, reason, reply, pending = OK, "", None, _PendingRequest()
+        outcome = OK
+        reason = ""
+        reply = None
+        pending = _PendingRequest()
         try:
             async with asyncio.timeout_at(self._due_time(number) + self._timeout):
                 reply = await self._send(pending, row)
         except (RequestFailed, OSError, EOFError) as error:
-            outcome, reason = UNKNOWN if pending.in_doubt else FAILED, failure_reason(error)
+            outcome = UNKNOWN if pending.in_doubt else FAILED
+            reason = failure_reason(error)
         entry = ProbeResult(
             at=self._recorder.at(),
             probe=self._timetable.probe,

@@ -154,7 +154,8 @@ class ProbeStream(asyncio.Protocol):
         self._notify_waiter()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.ended, self._error = True, exc
+        self.ended = True
+        self._error = exc
         self._notify_waiter()
 
     def _notify_waiter(self) -> None:
@@ -260,7 +261,8 @@ class TunnelAddresses:
     """The current local addresses of the tunnels. The parent reopens tunnels that are reported broken."""
 
     def __init__(self, addresses: dict[str, Address | None], on_broken: Callable[[str], None]) -> None:
-        self.addresses, self._on_broken = addresses, on_broken
+        self.addresses = addresses
+        self._on_broken = on_broken
 
     def lookup(self, tunnel: str) -> Address:
         """Return the local address of a tunnel. Raises ``RequestFailed`` if the tunnel is broken."""
@@ -284,7 +286,8 @@ class Dialer:
     """
 
     def __init__(self, target: ProbeAddress, tunnels: TunnelAddresses) -> None:
-        self._tunnel, self._tunnels = target.tunnel, tunnels
+        self._tunnel = target.tunnel
+        self._tunnels = tunnels
         self._addresses = itertools.cycle([] if target.tunnel else resolve_host(target.host, target.port))
 
     @contextmanager

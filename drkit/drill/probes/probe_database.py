@@ -47,8 +47,10 @@ SETUP_STATEMENTS = (
 )
 """Statements that create the table. Run them in the probes' database, as the probes' user."""
 
-_POLL_SECONDS, _RETRY_SECONDS = 0.2, 1.0
-_PRIMARY, _REPLICA = "primary", "replica"
+_POLL_SECONDS = 0.2
+_RETRY_SECONDS = 1.0
+_PRIMARY = "primary"
+_REPLICA = "replica"
 _LEFTOVERS_QUERY = f"""select from pg_catalog.pg_database where datname = '{DATABASE}'
  union all select from pg_catalog.pg_roles where rolname = '{ROLE}'"""  # noqa: S608 - constants
 
@@ -132,7 +134,8 @@ def _connect_to_primary(kube: KubeClient, cluster: Ref, database: str) -> Manage
         session.close()
         raise NotReady(f"{instance.pod} does not accept writes")
 
-    subject, hint = f"the primary of {cluster}", "check kubectl get pods"
+    subject = f"the primary of {cluster}"
+    hint = "check kubectl get pods"
     return wait_for(subject, attempt, seconds=cnpg.WAIT_SECONDS, error=SourceFailed, hint=hint)
 
 
@@ -231,7 +234,8 @@ def _await_replay(states: Sequence[_InstanceState], seconds: float) -> None:
         return [state for state in states if state.role == _REPLICA and not _has_replayed(state, lsn)]
 
     for state in poll(find_lagging, until=lambda lagging: not lagging, seconds=seconds, interval=_POLL_SECONDS):
-        state.session, state.error = None, "it has not caught up with the primary"
+        state.session = None
+        state.error = "it has not caught up with the primary"
 
 
 def _current_lsn(primary: _InstanceState) -> str | None:

@@ -88,11 +88,15 @@ class ProberProcess:
     def __init__(
         self, config: ProberConfig, child: subprocess.Popen[bytes], tunnels: TunnelPool, cleanup: ExitStack
     ) -> None:
-        self._config, self._child, self._tunnels, self._cleanup = config, child, tunnels, cleanup
+        self._config = config
+        self._child = child
+        self._tunnels = tunnels
+        self._cleanup = cleanup
         assert child.stdin is not None  # noqa: S101 - all three are pipes
         assert child.stdout is not None  # noqa: S101
         assert child.stderr is not None  # noqa: S101
-        self._stdin, self._stdout = child.stdin, child.stdout
+        self._stdin = child.stdin
+        self._stdout = child.stdout
         self._stderr_tail = process.TailReader(child.stderr)
         self._timetables: list[Timetable] = []
         self._started_at: float | None = None
@@ -261,7 +265,9 @@ def start_prober(
 
 class _Tunnel:
     def __init__(self, nodes: Sequence[Node], host: str, port: int) -> None:
-        self.nodes, self.host, self.port = nodes, host, port
+        self.nodes = nodes
+        self.host = host
+        self.port = port
         self.cleanup = ExitStack()
         self.local_address: Address | None = None
 

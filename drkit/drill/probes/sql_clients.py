@@ -73,7 +73,8 @@ class SqlProbeClient:
         self, request: SqlRequest, tunnels: TunnelAddresses, statement: Callable[[int | None], str], *, writes: bool
     ) -> None:
         self.writes = writes
-        self._statement, self._dsn = statement, request.dsn
+        self._statement = statement
+        self._dsn = request.dsn
         parameters = connection.parse_dsn(request.dsn, "dsn").parameters  # registers the password for redaction
         address = request.connect or ProbeAddress(parameters["host"], int(parameters.get("port", _DEFAULT_PORT)))
         self._dialer = Dialer(address, tunnels)
@@ -100,7 +101,9 @@ class SqlProbeConnection:
     """A PostgreSQL session."""
 
     def __init__(self, session: _Session, statement: Callable[[int | None], str], *, writes: bool) -> None:
-        self._session, self._statement, self._writes = session, statement, writes
+        self._session = session
+        self._statement = statement
+        self._writes = writes
         self.in_doubt = False
 
     @property

@@ -14,9 +14,12 @@ from drkit.drill.report.verdict_text import NO_VALUE, verdict_headline
 from drkit.drill.resolved_scenario import Drill, drill_name
 from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, Verdict
 
-NIGHTLY, CLAIMS = "nightly", "claims"
+NIGHTLY = "nightly"
+CLAIMS = "claims"
 """The suite that never alarms on a goal, and the one that always does."""
-SKIPPED, REFUSED, FAILED = "skipped", "refused", "failed"
+SKIPPED = "skipped"
+REFUSED = "refused"
+FAILED = "failed"
 
 
 class SkippedScenario(Value):
@@ -142,7 +145,8 @@ def _plan_lines(plan: DrillPreview) -> list[str]:
         ]
         for probe in drill.probes
     ]
-    steady, settle = format_duration(drill.steady_seconds), format_duration(drill.settle_seconds)
+    steady = format_duration(drill.steady_seconds)
+    settle = format_duration(drill.settle_seconds)
     return [
         f"{drill_name(drill.scenario, drill.database)}: {drill.title}",
         f"steady state for {steady} first; up to {settle} to recover",

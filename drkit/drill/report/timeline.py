@@ -24,7 +24,9 @@ from drkit.drill.report.timeline_rows import (
 )
 from drkit.drill.verdict import Verdict
 
-FAILURE, RECOVERY, DECISION = "failure", "recovery", "decision"
+FAILURE = "failure"
+RECOVERY = "recovery"
+DECISION = "decision"
 _EVENT_LABELS = {
     record.NEW_PRIMARY: (DECISION, "promoted", "promotions"),
     record.FAILING_OVER: (DECISION, "failing over", "clusters failing over"),
@@ -49,7 +51,8 @@ _MAX_SUBJECT_LENGTH = 22
 _MERGE_PIXELS = 6.0
 """Events of one kind within this distance share a marker."""
 
-_LANES, _LANE_MARGIN = 6, 12
+_LANES = 6
+_LANE_MARGIN = 12
 
 
 @dataclass(frozen=True)
@@ -140,7 +143,9 @@ class ChartSpan:
 class DrillTimeline:
     """The positions of everything in the chart, in pixels. Without the record's ``entries``, the strips are empty."""
 
-    top, fault_height, lane_height = 40, 26, 18
+    top = 40
+    fault_height = 26
+    lane_height = 18
 
     def __init__(self, verdict: Verdict, entries: Sequence[RecordEntry]) -> None:
         self.origin = verdict_text.time_origin(verdict.faults)

@@ -14,12 +14,16 @@ from drkit.drill.report import verdict_text
 from drkit.drill.verdict import Outage, ProbeSeries
 
 WIDTH = 1080
-LEFT, RIGHT = 262, 914
+LEFT = 262
+RIGHT = 914
 """The ends of the time axis. Labels go to its left and figures to its right."""
 MAX_LABEL_LENGTH = 32
-_ROW_HEIGHT, _OUTAGE_ROW_HEIGHT = 56, 70
-_LATENCY_BASE, _LATENCY_HEIGHT = 24.0, 16.0
-_MIN_LATENCY, _MAX_LATENCY = 0.001, 10.0
+_ROW_HEIGHT = 56
+_OUTAGE_ROW_HEIGHT = 70
+_LATENCY_BASE = 24.0
+_LATENCY_HEIGHT = 16.0
+_MIN_LATENCY = 0.001
+_MAX_LATENCY = 10.0
 """The range of the logarithmic latency scale, in seconds."""
 _MIN_WIDTH_FOR_GAP = 4.0
 """Cells at least this many pixels wide are separated by a gap."""
@@ -50,13 +54,17 @@ class TimelineRow:
     """The row of one series. ``x`` converts record time to pixels."""
 
     def __init__(self, series: ProbeSeries, requests: RequestStrip, top: int, x: Callable[[float], float]) -> None:
-        self.series, self.requests, self.top, self._x = series, requests, top, x
+        self.series = series
+        self.requests = requests
+        self.top = top
+        self._x = x
         self.height = _OUTAGE_ROW_HEIGHT if series.outages else _ROW_HEIGHT
         self.outages = [self._span(outage) for outage in series.outages]
         self._cells = requests.cells(series.every)
 
     def _span(self, outage: Outage) -> OutageSpan:
-        start, window = outage.first_failure, self.series.window
+        start = outage.first_failure
+        window = self.series.window
         left = self._x(start)
         right = max(self._x(start + outage.seconds), left + 1)
         return OutageSpan(outage, left, right, right if window is None else self._x(start + window))
@@ -85,7 +93,9 @@ class TimelineRow:
         occupied = [(span.left, max(span.right, span.allowed)) for span in self.outages]
         for span in sorted(self.outages, key=lambda span: -span.outage.seconds):
             text = verdict_text.format_outage_with_window(self.series, span.outage)
-            left, right, width = span.left, max(span.right, span.allowed), CHAR_WIDTH * len(text)
+            left = span.left
+            right = max(span.right, span.allowed)
+            width = CHAR_WIDTH * len(text)
             for anchor, x, start, end in (
                 ("start", right + 7, right + 1, right + 7 + width),
                 ("end", left - 7, left - 7 - width, left - 1),

@@ -113,7 +113,8 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
 def _build_point(index: int, series: ProbeSeries, *, valid: bool) -> TrendPoint:
     outage = verdict_text.longest_outage(series)
     ended = outage is None or outage.first_success is not None
-    error, within_window = (outage.error if outage else 0.0), (series.beyond or 0.0) <= 0
+    error = outage.error if outage else 0.0
+    within_window = (series.beyond or 0.0) <= 0
     return TrendPoint(
         run_index=index,
         seconds=series.longest,

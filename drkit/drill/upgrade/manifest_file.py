@@ -47,7 +47,8 @@ for _tag in ("timestamp", "value", "binary"):
 def read_manifests(file: Path) -> list[Object]:
     """Return the objects in a YAML or JSON file, or raise ``UsageError``."""
     loader = YAML(typ="safe", pure=True)
-    loader.Resolver, loader.Constructor = _KubectlResolver, _JsonConstructor
+    loader.Resolver = _KubectlResolver
+    loader.Constructor = _JsonConstructor
     try:
         documents = [document for document in loader.load_all(file.read_bytes()) if document]
     except OSError as error:

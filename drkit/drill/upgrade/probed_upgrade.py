@@ -34,7 +34,8 @@ from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
 from drkit.restore.old_cluster import check_health_url
 
-NOT_READY, NOT_PROBED = "not ready", "not probed"
+NOT_READY = "not ready"
+NOT_PROBED = "not probed"
 _QUIET_SECONDS = 20.0
 """Operators start their rollouts a moment later, and k3s applies its manifests every 15 s."""
 _START_SECONDS = 120.0
@@ -48,7 +49,10 @@ class ProbedUpgrade:
     """
 
     def __init__(self, copy: DrillCluster, upgrade: Callable[[], Iterator[Finding]], seconds: float) -> None:
-        self._copy, self._upgrade, self._seconds, clock = copy, upgrade, seconds, SystemClock()
+        self._copy = copy
+        self._upgrade = upgrade
+        self._seconds = seconds
+        clock = SystemClock()
         self._snapshot = poll(
             lambda: ClusterSnapshot().read(copy.kube, SNAPSHOT_VIEWS),
             until=lambda cluster: not (find_problems(cluster, clock.now()) or any(map(_is_unready, cluster.pods))),
@@ -93,7 +97,8 @@ class ProbedUpgrade:
                 probes = resolve_probes(spec, self._snapshot, ())
                 reasons = unreachable_services(self._copy.kube, self._snapshot, probes, *self._copy.tunnel_nodes(()))
             except PreflightFailed as error:
-                probes, reasons = [], (error.message,)
+                probes = []
+                reasons = (error.message,)
             self.findings += map(_not_probed, reasons)
             yield from () if reasons else probes
 

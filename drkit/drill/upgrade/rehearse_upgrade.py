@@ -43,7 +43,9 @@ from drkit.steps.request import RestoreRequest
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.site import Site
 
-FAILED, LEFT_OUT, NOT_REMOVED = "failed", "left out", "not removed"
+FAILED = "failed"
+LEFT_OUT = "left out"
+NOT_REMOVED = "not removed"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,7 +115,8 @@ def _read_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> Ob
 @contextmanager
 def _removing_servers(site: Site, request: UpgradeRequest, reporter: Reporter) -> Iterator[list[Finding]]:
     """Yield a list that has a finding after the block if the servers still exist."""
-    target, leftovers = request.restore.target, list[Finding]()
+    target = request.restore.target
+    leftovers = list[Finding]()
     left = partial(Finding, code=NOT_REMOVED, hint=f"drkit rehearse stop --to {target}")
     with shutdown.reverting():
         try:
@@ -144,7 +147,8 @@ class _Rehearsal:
     reporter: Reporter
 
     def run(self) -> tuple[Verdict, list[Finding]]:
-        api, config = self.copy.kube, self.copy.config
+        api = self.copy.kube
+        config = self.copy.config
         findings = [_left_out(f"not restored: {item.what}: {item.reason}") for item in self.restored.partial]
         with self.reporter.task("recording the state before the upgrade"):
             self._stage_k3s()
@@ -185,7 +189,8 @@ class _Rehearsal:
 
     def _upgrade(self, manifests: Sequence[Object]) -> Iterator[Finding]:
         """Upgrade one node at a time, servers first, and stop at the first failure."""
-        copy, seconds = self.copy, self.request.seconds
+        copy = self.copy
+        seconds = self.request.seconds
         for name, node in copy.nodes.items() if self.request.k3s else ():
             self.reporter.note(f"upgrading k3s on {name}")
             failure = start_release(node, seconds, is_server=name in copy.servers)

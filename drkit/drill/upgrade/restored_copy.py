@@ -34,7 +34,8 @@ _BLOCK_BYTES = 1024 * 1024
 
 def open_copy(site: Site, report: RestoreReport, directory: Path, reporter: Reporter) -> DrillCluster:
     """Connect to a rehearsal's servers, without production's addresses, tokens, external databases and own commands."""
-    config, history = site.config, read_history(open_journal(report.target, report.restore).path)
+    config = site.config
+    history = read_history(open_journal(report.target, report.restore).path)
     cluster = ClusterConfig(
         name=config.cluster.name,
         kubeconfig="ssh",
@@ -78,7 +79,8 @@ def _fingerprint(source: Source) -> SourceEntry:
 def compare_data(before: DataState, after: DataState, config: Config) -> Iterator[Finding]:
     """Yield a finding for each source. Applications write to the copy too, so only a shrinkage is an error."""
     for name, old in before.items():
-        new, finding = after.get(name, "no longer found"), partial(Finding, code=DATA, subject=name)
+        new = after.get(name, "no longer found")
+        finding = partial(Finding, code=DATA, subject=name)
         if isinstance(old, str):
             yield finding(severity=Severity.WARNING, message=f"not compared: {old}")
         elif isinstance(new, str):

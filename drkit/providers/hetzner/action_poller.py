@@ -24,7 +24,8 @@ class ActionPoller:
     """
 
     def __init__(self, fetch: Callable[[Sequence[int]], Iterable[BoundAction]], pause: float) -> None:
-        self._fetch, self._pause = fetch, pause
+        self._fetch = fetch
+        self._pause = pause
         self._lock = threading.Lock()
         self._watched: Counter[int] = Counter()
         self._latest: dict[int, BoundAction] = {}

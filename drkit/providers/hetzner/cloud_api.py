@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 RawResource = dict[str, Any]
 """A resource as returned by the API."""
 
-NOT_FOUND, NOT_UNIQUE, IN_USE = "not_found", "uniqueness_error", "resource_in_use"
+NOT_FOUND = "not_found"
+NOT_UNIQUE = "uniqueness_error"
+IN_USE = "resource_in_use"
 SOLD_OUT = frozenset({"resource_unavailable", "placement_error"})
 """Error codes for a server type that is currently out of stock in a location."""
 LIMIT_EXCEEDED = "resource_limit_exceeded"
@@ -156,9 +158,11 @@ class HetznerApi:
         pause: float = 1.0,
         storage_boxes: bool = False,
     ) -> None:
-        self.timeout, self.pause = timeout, pause
+        self.timeout = timeout
+        self.pause = pause
         self.reporter = reporter
-        self._token, self._endpoint = token, endpoint
+        self._token = token
+        self._endpoint = endpoint
         self._storage_boxes = storage_boxes
         self._clients = threading.local()
         self._poller = ActionPoller(self._fetch_actions, pause)
@@ -184,7 +188,8 @@ class HetznerApi:
 
     def list_raw(self, collection: str, **params: str) -> list[RawResource]:
         """Return the unmodified documents of a collection, such as ``servers`` or ``zones/42/rrsets``."""
-        path, key = f"/{collection}", collection.rpartition("/")[2]
+        path = f"/{collection}"
+        key = collection.rpartition("/")[2]
         resources: list[RawResource] = []
         page: int | None = 1
         for _ in range(_MAX_PAGES):
@@ -253,7 +258,8 @@ class HetznerApi:
         """
         actions = list(actions)
         running = {action.id: action for action in actions if action.status == "running"}
-        deadline, polls = time.monotonic() + self.timeout, 0
+        deadline = time.monotonic() + self.timeout
+        polls = 0
         with self._poller.watching(running):
             while not (failed := [action for action in actions if action.status == "error"]) and running:
                 self._poller.poll()

@@ -64,7 +64,8 @@ def require_attachable(api: HetznerApi, desired: DesiredResources) -> None:
 
 def revert_volume(api: HetznerApi, volume: BoundVolume) -> ResourceResult:
     """Reattach a volume to its original server, unless it is attached to another one."""
-    path, original_id = f"/volumes/{volume.id}", naming.original_state(labels_of(volume))["server"]
+    path = f"/volumes/{volume.id}"
+    original_id = naming.original_state(labels_of(volume))["server"]
     if volume.server is None and find_by_id(api.client.servers, original_id) is not None:
         # The request changes together with the document; see fetch_volumes.
         has_server = "server" in api.client.request("GET", path)["volume"]

@@ -36,7 +36,8 @@ def set_record(api: HetznerApi, restore_id: str, record: DnsRecordSet) -> DnsCha
     rrset = _find_rrset(zone, name, record.kind)
     records = [ZoneRecord(value) for value in record.values]
     if rrset is None:
-        kind, labels = cast("ZoneRRSetType", record.kind), naming.mark_created(restore_id)
+        kind = cast("ZoneRRSetType", record.kind)
+        labels = naming.mark_created(restore_id)
         try:
             created = zone.create_rrset(name=name, type=kind, ttl=record.ttl, labels=labels, records=records)
             api.wait_for_actions([created.action])
@@ -46,7 +47,8 @@ def set_record(api: HetznerApi, restore_id: str, record: DnsRecordSet) -> DnsCha
             # Either the first response was lost or another client has just created the record.
             return set_record(api, restore_id, record)
         return DnsChange(None, record)
-    before, labels = None, rrset.labels or {}
+    before = None
+    labels = rrset.labels or {}
     if labels.get(naming.CREATED_BY) != restore_id:
         if labels.get(naming.CHANGED_BY) != restore_id:
             original = {"records": [item.to_payload() for item in rrset.records or ()], "ttl": rrset.ttl}

@@ -64,12 +64,14 @@ def admit_new_servers(api: HetznerApi, desired: DesiredResources) -> list[str]:
     """
     existing = api.client.servers.get_all()
     new = {str(server.name): server for server in existing if is_created_by(server, desired.restore_id)}
-    successors, changed = _successors(desired, new), []
+    successors = _successors(desired, new)
+    changed = []
     for spec in desired.firewalls:
         firewall = find_by_name(api.client.firewalls, spec.name)
         if firewall is None:
             continue
-        current, planned = _rules_of(firewall), [rule.to_payload() for rule in spec.rules]
+        current = _rules_of(firewall)
+        planned = [rule.to_payload() for rule in spec.rules]
         if spec.name == own_firewall_name(desired.restore_id):
             rules = _own_rules(current, planned, new.values(), desired.restore_id)
         elif any(_mark_of(rule) == desired.restore_id for rule in current):
@@ -153,7 +155,8 @@ def _copy_rules(rules: Iterable[RawRule], successors: Mapping[str, Sequence[str]
 
 def _without_stale(rules: Iterable[RawRule], old: Collection[str], in_use: Collection[str]) -> Iterator[RawRule]:
     for rule in rules:
-        key, is_copy = _ranges_key(rule), bool(_mark_of(rule))
+        key = _ranges_key(rule)
+        is_copy = bool(_mark_of(rule))
         kept = [cidr for cidr in rule.get(key, ()) if _host(cidr) in in_use or not (is_copy or _host(cidr) in old)]
         if kept:
             yield {**rule, key: kept}
@@ -161,7 +164,8 @@ def _without_stale(rules: Iterable[RawRule], old: Collection[str], in_use: Colle
 
 def _marked(rules: Iterable[RawRule], restore_id: str) -> Iterator[RawRule]:
     for rule in rules:
-        key, text = _ranges_key(rule), _MARK.sub("", rule.get("description", ""))[:_MAX_DESCRIPTION_LENGTH]
+        key = _ranges_key(rule)
+        text = _MARK.sub("", rule.get("description", ""))[:_MAX_DESCRIPTION_LENGTH]
         description = f"{text} ({naming.CREATED_BY}={restore_id})".strip()
         for start in range(0, len(rule[key]), _MAX_RANGES_PER_RULE):
             yield {**rule, "description": description, key: rule[key][start : start + _MAX_RANGES_PER_RULE]}

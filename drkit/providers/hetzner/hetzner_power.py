@@ -75,7 +75,8 @@ class HetznerPower:
         pause: float = 1.0,
     ) -> None:
         self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
-        self._token, self._endpoint = token, endpoint
+        self._token = token
+        self._endpoint = endpoint
 
     def has_server(self, server: str) -> bool:
         with parsing_responses():
@@ -165,10 +166,8 @@ class HetznerPower:
         if not revert.attachments:
             yield _POWER_ON_SCRIPT.format(url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server).id}"))
         for attachment in revert.attachments:
-            url, body = (
-                f"{self._endpoint}/load_balancers/{self._balancer(attachment).id}",
-                json.dumps(dict(attachment.target)),
-            )
+            url = f"{self._endpoint}/load_balancers/{self._balancer(attachment).id}"
+            body = json.dumps(dict(attachment.target))
             yield _ATTACH_SCRIPT.format(
                 url=shlex.quote(url), body=shlex.quote(body), already=load_balancer.TARGET_EXISTS
             )

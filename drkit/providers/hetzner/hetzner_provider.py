@@ -169,7 +169,9 @@ class HetznerProvider:
             return destroy.find_expired_rehearsals(self._api, now)
 
     def _find_conflicts(self, desired: DesiredResources) -> Iterator[str]:
-        client, network, balancer = self._api.client, desired.network, desired.balancer
+        client = self._api.client
+        network = desired.network
+        balancer = desired.balancer
         if network is not None and not network.ip_range and find_by_name(client.networks, network.name) is None:
             yield f"network {network.name}: not found, and the backup does not contain its settings"
         if balancer is not None and not balancer.kind and find_by_name(client.load_balancers, balancer.name) is None:
@@ -226,7 +228,8 @@ def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str,
 
 
 def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    catalog, zones = server_types.fetch_catalog(api), servers.network_zones(api, desired)
+    catalog = server_types.fetch_catalog(api)
+    zones = servers.network_zones(api, desired)
     images = set()
     for server in desired.servers:
         candidates = server_choices(server, desired.alternatives, catalog, zones)

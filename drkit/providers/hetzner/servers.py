@@ -147,7 +147,8 @@ def _try_create(
     from hcloud.server_types import ServerType  # noqa: PLC0415
     from hcloud.servers import ServerCreatePublicNetwork  # noqa: PLC0415
 
-    servers, key = api.client.servers, first_boot.generate_host_key()
+    servers = api.client.servers
+    key = first_boot.generate_host_key()
     addresses, warnings = find_free_addresses(api, spec.primary_addresses, choice.location)
     labels = {**options["labels"], **first_boot.host_key_labels((key.public, key.public))}
     send = partial(
@@ -178,7 +179,8 @@ def find_free_addresses(
     api: HetznerApi, names: Sequence[str], location: str
 ) -> tuple[dict[str, BoundPrimaryIP], list[str]]:
     """Return the unassigned Primary IPs in a location by family, and a warning for each one elsewhere."""
-    usable, warnings = {}, []
+    usable = {}
+    warnings = []
     for name in names:
         address = find_by_name(api.client.primary_ips, name)
         if address is None or address.assignee_id is not None:
@@ -199,7 +201,9 @@ def _shared_options(api: HetznerApi, desired: DesiredResources, spec: DesiredSer
     """Return the arguments of hcloud's ``create`` that name shared resources."""
     from hcloud.ssh_keys import SSHKey  # noqa: PLC0415 - takes 0.3 s to import
 
-    client, network, group = api.client, desired.network, spec.placement_group
+    client = api.client
+    network = desired.network
+    group = spec.placement_group
     return {
         # For a bound key hcloud sends the id as a number, but the API specifies a string.
         "ssh_keys": [SSHKey(name=ensure_ssh_key(api, ssh_key, desired).name) for ssh_key in desired.keys],
@@ -258,7 +262,8 @@ def store_host_keys(server: BoundServer, host_keys: Sequence[str]) -> BoundServe
 
 def describe_server(server: BoundServer, node_name: str) -> ProvisionedServer:
     """Return what a restore needs to know of a server that replaces the node ``node_name``."""
-    public, private = public_addresses(server), private_addresses(server)
+    public = public_addresses(server)
+    private = private_addresses(server)
     return ProvisionedServer(
         name=str(server.name),
         node_name=node_name,

@@ -134,7 +134,8 @@ def storage_box_for_vault(config: Config, name: str) -> tuple[HetznerApi, Storag
         ConfigurationError: the vault's token is missing, or belongs to another project.
         ProviderFailed: as for ``find_storage_box``.
     """
-    vault, setting = config.vaults[name], f"vaults.{name}.storage_box.token"
+    vault = config.vaults[name]
+    setting = f"vaults.{name}.storage_box.token"
     if vault.storage_box.token is not None:
         api = connect(secrets.fetch(vault.storage_box.token, setting))
         return api, require_storage_box(api, vault.url, setting)
@@ -183,7 +184,8 @@ def snapshot_before_pruning(config: Config, vaults: Iterable[str], now: datetime
     """
     done = set()
     for name in vaults:
-        vault, section = config.vaults[name], f"vaults.{config.derived_vaults.get(name, name)}.storage_box.prune_token"
+        vault = config.vaults[name]
+        section = f"vaults.{config.derived_vaults.get(name, name)}.storage_box.prune_token"
         if vault.storage_box.prune_token is None:
             continue
         token = secrets.fetch(vault.storage_box.prune_token, section)

@@ -60,7 +60,8 @@ def hand_over_drills(config: Config, job: ScheduledJob, queue: JobQueue, result:
     scenarios = tuple(dict.fromkeys(entry.moved for entry in suite.not_run if entry.moved)) if suite else ()
     if not scenarios or result.outcome is JobOutcome.INTERRUPTED:
         return result
-    files, now = _read_files(f"{slug(config.cluster.name)}.*.json"), SystemClock().now()
+    files = _read_files(f"{slug(config.cluster.name)}.*.json")
+    now = SystemClock().now()
     handover = DrillHandover(scenarios=scenarios, result=result, files=files, start_by=now + _START_WITHIN)
     try:
         # Kubernetes would expand $(NAME), and turns $$ into $.
@@ -88,7 +89,8 @@ def run_away_drills(config: Config, file: Path, handover: DrillHandover, context
     returned = DrillReturn(
         first=handover.result, second=result, suite=history.newest_suite(since=result.started), files=files
     )
-    release, message = ChartRelease.of(config), json.dumps(to_document(returned)).encode()
+    release = ChartRelease.of(config)
+    message = json.dumps(to_document(returned)).encode()
 
     def send() -> None:
         try:
@@ -113,9 +115,11 @@ def finish_drills(config: Config, file: Path, returned: DrillReturn, context: Sc
 
 def _combine(returned: DrillReturn) -> FinishedRun:
     """Judge the drills of both pods as one suite."""
-    first, second = returned.first, returned.second
+    first = returned.first
+    second = returned.second
     result = second.replace(due=first.due, started=first.started, seconds=first.seconds + second.seconds)
-    earlier, later = history.newest_suite(since=first.started), returned.suite
+    earlier = history.newest_suite(since=first.started)
+    later = returned.suite
     if not (earlier and later):
         return result.replace(summary=f"{first.summary}; on another node: {second.summary}")
     not_run = (*(entry for entry in earlier.not_run if not entry.moved), *later.not_run)

@@ -20,7 +20,8 @@ from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.process import Completed
 from drkit.common.waiting import NotReady, wait_for
 
-SERVICE, AWAY_DRILLS = "service", "drills-away"
+SERVICE = "service"
+AWAY_DRILLS = "drills-away"
 """Components of the chart: the pod of the Deployment, and the one for drills that affect the Deployment's node."""
 COMPONENT_LABEL = "app.kubernetes.io/component"
 LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=5.0, read_seconds=20.0, attempts=2)
@@ -55,7 +56,8 @@ class ChartRelease:
     @classmethod
     def of(cls, config: Config) -> Self:
         """Return the release that a configuration names, without sending a request."""
-        namespace, api = chart_settings(config).namespace, connect_cluster(config.cluster, LIMITS)
+        namespace = chart_settings(config).namespace
+        api = connect_cluster(config.cluster, LIMITS)
         if api is None:
             raise ConfigurationError("cluster.kubeconfig is not set", "add cluster: {kubeconfig: …}")
         return cls(api, namespace)
@@ -159,7 +161,8 @@ class ChartRelease:
         cronjob = get_if_exists(self.api, self.path("cronjobs", f"{_NAME}-{component}"))
         if cronjob is None:
             raise PreflightFailed(f"CronJob {self.namespace}/{_NAME}-{component} not found", UPDATE_HINT)
-        template, name = cronjob["spec"]["jobTemplate"], f"{_NAME}-{component}-{secrets.token_hex(3)}"
+        template = cronjob["spec"]["jobTemplate"]
+        name = f"{_NAME}-{component}-{secrets.token_hex(3)}"
         template["spec"]["template"]["spec"]["containers"][0]["args"] += arguments
         owner = {"apiVersion": "batch/v1", "kind": "CronJob", "controller": True}
         metadata = {

@@ -39,7 +39,8 @@ def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
         _wait_for_service(config, log)
     else:
         config = wait_for_adoption(file, log)
-    job, context = require_job(config, file, name), spooling_context(config, log)
+    job = require_job(config, file, name)
+    context = spooling_context(config, log)
     if job.kind == DRILLS:
         context = replace(context, hand_over=partial(hand_over_drills, config, job, context.queue))
     return run_until_signal(JobRunner(job, context), _RETRY_SECONDS)
@@ -47,8 +48,10 @@ def run_cronjob_pod(file: Path, name: str, log: Log) -> FinishedRun:
 
 def spooling_context(config: Config, log: Log) -> SchedulerContext:
     """Return a context that leaves notifications and metrics to the Deployment."""
-    cluster, spool = config.cluster.name, EventSpool(config.cluster.name)
-    store, queue = JobStore(cluster, log), JobQueue(cluster)
+    cluster = config.cluster.name
+    spool = EventSpool(config.cluster.name)
+    store = JobStore(cluster, log)
+    queue = JobQueue(cluster)
     return SchedulerContext(
         cluster, store, queue, SystemClock(), log, threading.Event(), [spool.add], start_listeners=[spool.add_start]
     )
@@ -67,7 +70,8 @@ def wait_for_adoption(file: Path, log: Log) -> Config:
     A restore brings the pods back with the Secrets of the old cluster. The copy may be a rehearsal, or may never go
     into production, so it must not write to the vaults until the user adopts it.
     """
-    api, reported = ChartRelease.of(load_config(file)).api, set[str]()
+    api = ChartRelease.of(load_config(file)).api
+    reported = set[str]()
 
     def is_adopted() -> bool:
         try:

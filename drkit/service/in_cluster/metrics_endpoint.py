@@ -30,7 +30,8 @@ class _MetricsCache:
         self._file = Path(tempfile.gettempdir()) / "drkit.prom"
         command = (*process.DRKIT_ARGV, "metrics", "--textfile", str(self._file), "--config", str(config_file))
         self._publisher = MetricsPublisher(command, stopping, log)
-        self._lock, self._due = threading.Lock(), 0.0
+        self._lock = threading.Lock()
+        self._due = 0.0
 
     def read(self) -> bytes:
         with self._lock:

@@ -58,7 +58,8 @@ def run_cronjob(release: ChartRelease, job: JobOverview, reporter: Reporter) -> 
 
     def require_ended() -> None:
         try:
-            document, pods = release.api.get(release.path("jobs", name)), release.pods(component)
+            document = release.api.get(release.path("jobs", name))
+            pods = release.pods(component)
         except SourceFailed as error:
             if isinstance(error, KubeRefused) and error.status == HTTPStatus.NOT_FOUND:
                 raise

@@ -38,8 +38,10 @@ def run_service_pod(file: Path, log: Log) -> None:
     Unlike on a host, the archiver has no process of its own, which would take another 60 MB.
     """
     try:
-        config, reporter = wait_for_adoption(file, log), JsonReporter(log)
-        context, jobs = create_context(config, file, log), configured_jobs(config, file)
+        config = wait_for_adoption(file, log)
+        reporter = JsonReporter(log)
+        context = create_context(config, file, log)
+        jobs = configured_jobs(config, file)
         watcher = _CronJobWatcher(config, [JobRunner(job, context) for job in jobs if job.is_cronjob], context)
         archives = continuous_archives(open_site(file), reporter)
         with (
@@ -64,8 +66,10 @@ def _test_notifications(config: Config, context: SchedulerContext) -> None:
 
 class _CronJobWatcher:
     def __init__(self, config: Config, runners: Sequence[JobRunner], context: SchedulerContext) -> None:
-        self._runners, self._context = runners, context
-        self._release, self._spool = ChartRelease.of(config), EventSpool(config.cluster.name)
+        self._runners = runners
+        self._context = context
+        self._release = ChartRelease.of(config)
+        self._spool = EventSpool(config.cluster.name)
         self._next_supervision = 0.0
 
     def tick(self) -> bool:

@@ -35,7 +35,8 @@ class UndeliveredAlerts:
         A queued alert that has ended is reported as resolved. If recovery notifications are disabled, it is reported as
         the original alert.
         """
-        active, ended_keys = list(alerts), set(resolved_keys)
+        active = list(alerts)
+        ended_keys = set(resolved_keys)
         active_keys = {alert.subject for alert in active}
         resolved = {key: entry for key, entry in self.first_seen.items() if key in ended_keys or key not in self.alerts}
         resolved = {key: entry for key, entry in resolved.items() if key not in active_keys and notify_recovery}

@@ -91,7 +91,8 @@ def select_changes(
     Args:
         remind_after: seconds between reminders.
     """
-    new, reminders = [], []
+    new = []
+    reminders = []
     for alert in {alert.subject: alert for alert in alerts}.values():
         if _kind(alert) not in enabled_kinds:
             continue

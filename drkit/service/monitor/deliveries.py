@@ -20,7 +20,8 @@ from drkit.common.values import Timestamp, Value
 from drkit.service.monitor.job_events import BACKUP
 from drkit.vault.points.archive_names import slug
 
-NOTIFICATION, SWITCH = "notification", "dead man's switch"
+NOTIFICATION = "notification"
+SWITCH = "dead man's switch"
 """The subjects of the findings."""
 RETEST_SECONDS = 7 * DAY
 """After so long without a message, drkit sends a test message."""

@@ -227,8 +227,10 @@ class Notifier:
     """
 
     def __init__(self, config: Config, clock: Clock, reporter: Reporter) -> None:
-        self._cluster, self._notify = config.cluster.name, config.notify
-        self._clock, self._reporter = clock, reporter
+        self._cluster = config.cluster.name
+        self._notify = config.notify
+        self._clock = clock
+        self._reporter = reporter
         self._services: AppriseServices | None = None
         self._ping_urls: dict[str, str] = {}
         self._config = config
@@ -253,7 +255,8 @@ class Notifier:
         for name, url in ping_urls.items():
             if not url.startswith(("http://", "https://")):
                 raise ConfigurationError(f"notify.ping.{name}: expected a URL that starts with https://")
-        self._services, self._ping_urls = AppriseServices(urls) if urls else None, ping_urls
+        self._services = AppriseServices(urls) if urls else None
+        self._ping_urls = ping_urls
 
     def __call__(self, event: JobEvent) -> None:
         """Handle a job event: ping first, then notify. Configuration and delivery errors become warnings."""
@@ -290,7 +293,8 @@ class Notifier:
             self._reporter.warn(error)
 
     def _send_ping(self, name: str, signal: PingSignal, body: str) -> str:
-        setting, url = f"notify.ping.{name}", self._ping_urls[name]
+        setting = f"notify.ping.{name}"
+        url = self._ping_urls[name]
         error = self._ping_client.ping(url, signal, body)
         if signal == "success":  # some switches know no other signal
             record_delivery(self._cluster, setting, url, self._clock.now(), accepted=not error)
@@ -400,7 +404,8 @@ class Notifier:
 
     def _send(self, notification: Notification) -> list[str]:
         services = self._require_services()
-        failed, now = services.send(notification), self._clock.now()
+        failed = services.send(notification)
+        now = self._clock.now()
         for number, url in enumerate(services.urls):
             record_delivery(self._cluster, f"notify.urls.{number}", url, now, accepted=number not in failed)
         return [f"notify.urls.{number}: {reason}" for number, reason in failed.items()]

@@ -90,7 +90,8 @@ def push_metrics(status: ClusterStatus, url: str) -> None:
         validate_gateway_url(url)
     except ValueError as error:
         raise UsageError(f"--push: {error}") from None
-    registry, key = status_registry(lambda: status), {"cluster": status.cluster}
+    registry = status_registry(lambda: status)
+    key = {"cluster": status.cluster}
     try:
         push_to_gateway(url, JOB, registry, grouping_key=key, timeout=_PUSH_TIMEOUT_SECONDS)
     except (URLError, OSError, ValueError) as error:

@@ -279,7 +279,8 @@ def _as_command(remedy: str) -> str:
 
 def _find_unrestored(facts: StatusFacts) -> dict[str, Finding]:
     """Return a finding for each source that was only read, unless another machine has restored it since."""
-    sources, findings = {source.source: source for source in facts.status.sources}, {}
+    sources = {source.source: source for source in facts.status.sources}
+    findings = {}
     for name, trial in facts.failed_trials.items():
         source = sources.get(name)
         if not (source and (source.removed or (source.verified_at and source.verified_at > trial.at))):
@@ -330,7 +331,8 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
     for job in facts.jobs:
         yield from _check_job(facts.now, replace(job, failing=False) if job.kind == WAL_LAG and wal_is_current else job)
     for drill in facts.drills:
-        text, hint = f"the last drill {drill.scenario} ", f"drkit drill run {drill.scenario}"
+        text = f"the last drill {drill.scenario} "
+        hint = f"drkit drill run {drill.scenario}"
         if drill.outcome == LOST:
             yield _risk(f"drill/{drill.scenario}", f"{text}lost acknowledged writes", hint)
         elif drill.outcome in {EXCEEDED, INVALID}:
@@ -351,12 +353,14 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
 
 def check_escrow_facts(escrow: EscrowFacts) -> Iterator[Finding]:
     """Yield what keeps the escrow bundle from saving the user."""
-    text, hint = "", "drkit keys export"
+    text = ""
+    hint = "drkit keys export"
     if escrow.exported_at is None:
         text = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
         hint = "drkit init"
     elif escrow.error:
-        text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
+        text = f"the escrow bundle cannot be compared with the keys: {escrow.error}"
+        hint = "drkit check"
     elif escrow.outdated_keys or escrow.has_old_config:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys) or 'drkit.yaml'}"
     elif escrow.missing:
@@ -364,7 +368,8 @@ def check_escrow_facts(escrow: EscrowFacts) -> Iterator[Finding]:
         hint = "drkit init --ssh-key FILE" if "cluster.ssh.key" in escrow.missing else hint
     elif not escrow.was_opened:
         text = "the escrow bundle was never opened: it may be damaged, or its private key lost"
-        bundle, key = shlex.quote(escrow.local_file or "FILE"), shlex.quote(escrow.local_key or "PRIVATE_KEY")
+        bundle = shlex.quote(escrow.local_file or "FILE")
+        key = shlex.quote(escrow.local_key or "PRIVATE_KEY")
         hint = f"drkit keys check --bundle {bundle} --identity {key}"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"

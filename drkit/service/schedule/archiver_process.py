@@ -33,7 +33,8 @@ def run_wal_archiver(site: Site, reporter: Reporter) -> NoReturn:
     def has_changed() -> bool:
         nonlocal seen
         try:
-            before, seen = seen, read_files()
+            before = seen
+            seen = read_files()
             return before != seen and bool(open_site(site.file))
         except (DrkitError, OSError) as error:
             reporter.warn(f"WAL archiving continues with the old configuration: {error}")

@@ -52,7 +52,8 @@ def supervise_console(
     config: Config, file: Path, log: Log, is_due: Callable[[], bool] = lambda: True
 ) -> Iterator[None]:
     """Have requests answered during the block, whenever ``is_due`` returns true."""
-    directory, stopping = ConsoleDirectory.of(config), threading.Event()
+    directory = ConsoleDirectory.of(config)
+    stopping = threading.Event()
     command = (*process.DRKIT_ARGV, "schedule", "console", str(directory.path), "--config", str(file))
 
     def relay(line: str) -> None:

@@ -23,7 +23,8 @@ from drkit.vault.points.archive_names import slug
 
 INSTALL_VARIABLE = "DRKIT_INSTALL_SERVICE"
 """With the value 0, drkit installs no service."""
-_UNITS, _SYSTEMD_MARKER = Path("/etc/systemd/system"), Path("/run/systemd/system")
+_UNITS = Path("/etc/systemd/system")
+_SYSTEMD_MARKER = Path("/run/systemd/system")
 _SECONDS = 60.0
 _PASSWORD_SECONDS = 300
 """A rebuild must go on to verify its backup, also if the user has left the terminal."""

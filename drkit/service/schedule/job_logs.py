@@ -41,7 +41,8 @@ class JobLogs:
     """The logs of one job. A full disk must not fail the job, so errors in writing are ignored."""
 
     def __init__(self, cluster: str, job: str) -> None:
-        self._job, self._directory = job, schedule_dir(cluster) / "logs" / job.replace("/", ".")
+        self._job = job
+        self._directory = schedule_dir(cluster) / "logs" / job.replace("/", ".")
 
     def add(self, started: datetime, entry: LogLine | FinishedRun) -> None:
         """Add a message or the result to the log of the run that started at this time."""

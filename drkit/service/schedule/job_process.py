@@ -87,13 +87,15 @@ class _Supervisor:
     def __init__(self, child: subprocess.Popen[bytes], on_line: Callable[[str], None]) -> None:
         self.stdout = bytearray()
         self.last_line = ""
-        self._child, self._on_line = child, on_line
+        self._child = child
+        self._on_line = on_line
         self._line = bytearray()
 
     def wait(self, limit: float, stopping: threading.Event, grace: float) -> JobOutcome | None:
         """Wait for the child to exit, and return the reason if it had to be terminated."""
         stop_reason: JobOutcome | None = None
-        deadline, kill_at = time.monotonic() + limit, float("inf")
+        deadline = time.monotonic() + limit
+        kill_at = float("inf")
         with ExitStack() as stack:
             exited = pidfd_open(self._child.pid)
             stack.callback(os.close, exited)

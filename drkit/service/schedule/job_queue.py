@@ -126,7 +126,8 @@ class JobQueue:
         tickets = {}
         for path in self._directory.glob("*.json"):
             with suppress(FileNotFoundError), path.open("rb") as file:
-                ticket, is_held = _ticket_file(path).read(), not state.try_lock(file.fileno())
+                ticket = _ticket_file(path).read()
+                is_held = not state.try_lock(file.fileno())
                 if ticket and (is_held or (ticket.until and ticket.until > datetime.now(UTC))):
                     tickets[int(path.stem)] = ticket
                 elif not is_held:

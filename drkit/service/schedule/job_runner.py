@@ -133,7 +133,8 @@ class JobRunner:
         Raises:
             Interrupted: the runner was stopped before the first attempt.
         """
-        clock, result = self._context.clock, None
+        clock = self._context.clock
+        result = None
         deadline = clock.monotonic() + retry_seconds
         if not self._context.queue.has(self.job.name):
             self.recover()
@@ -156,7 +157,8 @@ class JobRunner:
 
     def _wait_for_retry(self, deadline: float) -> bool:
         """Wait for the next retry. Return False if none is due before the deadline, or on shutdown."""
-        context, retry_at = self._context, self._current_record().retry_at
+        context = self._context
+        retry_at = self._current_record().retry_at
         if retry_at is None:
             return False
         seconds = max(0.0, (retry_at - context.clock.now()).total_seconds())
@@ -170,7 +172,8 @@ class JobRunner:
         self._context.stopping.set()
 
     def _current_record(self) -> JobRecord:
-        context, name = self._context, self.job.name
+        context = self._context
+        name = self.job.name
         now = context.clock.now()
         stored = context.store.get(name)
         current = job_records.reconcile(stored, self.job.times, now)
@@ -182,7 +185,9 @@ class JobRunner:
         return job_records.pending_run(self._current_record(), self._context.clock.now())
 
     def _report_missed(self, consequence: str) -> None:
-        current, due_run, now = self._current_record(), self._pending_run(), self._context.clock.now()
+        current = self._current_record()
+        due_run = self._pending_run()
+        now = self._context.clock.now()
         if due_run and due_run.at != self._reported_due and job_records.was_missed(current, due_run, now):
             self._reported_due = due_run.at
             event = missed_event(self._context.cluster, self.job, current, due_run, now)
@@ -193,7 +198,8 @@ class JobRunner:
 
     def _run(self, due_run: DueRun) -> FinishedRun:
         context = self._context
-        started, begin = context.clock.now(), context.clock.monotonic()
+        started = context.clock.now()
+        begin = context.clock.monotonic()
         context.store.put(self.job.name, job_records.mark_started(self._current_record(), due_run, started))
         self._log(LogLevel.INFO, "starting" if due_run.count else "starting again after a failure")
         context.report_start(self.job.name, self.job.kind)
@@ -212,7 +218,8 @@ class JobRunner:
 
     def _execute(self, started: datetime) -> dict[str, Any]:
         """Run the process and return the fields of ``FinishedRun`` other than its times."""
-        context, job = self._context, self.job
+        context = self._context
+        job = self.job
         try:
             result = job_process.run_job_process(
                 (*context.program, *job.arguments), job.limit, context.stopping, partial(self._relay, started)

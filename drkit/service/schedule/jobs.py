@@ -162,7 +162,9 @@ def _make_job(
 
 
 def _copy_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule, copies, common = config.schedule, config.copies.values(), _common_options(file)
+    schedule = config.schedule
+    copies = config.copies.values()
+    common = _common_options(file)
     if schedule.copies is not None and copies:
         job = _make_job(schedule, COPY, schedule.copies, frozenset(config.vaults), "copy", *common)
         yield _with_volumes(config, job, schedule.copies.limit) if any(copy.volumes for copy in copies) else job
@@ -172,8 +174,11 @@ def _copy_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
 
 def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({CLUSTER_RESOURCE})
-    make_job, common = partial(_make_job, schedule), _common_options(file)
+    schedule = config.schedule
+    vaults = frozenset(map(str, config.vaults))
+    cluster = frozenset({CLUSTER_RESOURCE})
+    make_job = partial(_make_job, schedule)
+    common = _common_options(file)
     if schedule.prune is not None:
         yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
     for kind, settings, options in ((VERIFY, schedule.verify, ()), (VERIFY_DEEP, schedule.verify_deep, ("--deep",))):
@@ -209,7 +214,9 @@ def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
-    schedule, vaults, common = config.schedule, frozenset(config.vaults), _common_options(file)
+    schedule = config.schedule
+    vaults = frozenset(config.vaults)
+    common = _common_options(file)
     make_job = partial(_make_job, schedule)
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.

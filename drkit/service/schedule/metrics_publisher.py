@@ -31,7 +31,9 @@ class MetricsPublisher:
     """A job listener that publishes metrics. It logs only the first failure and the recovery."""
 
     def __init__(self, command: Sequence[str], stopping: threading.Event, log: Log) -> None:
-        self._command, self._stopping, self._log = command, stopping, log
+        self._command = command
+        self._stopping = stopping
+        self._log = log
         self._lock = threading.Lock()  # keeps older metrics from overwriting newer ones
         self._failing = False
 

@@ -103,7 +103,8 @@ def _load_schedule(config_file: Path | None, log: Log) -> _Schedule:
 
 def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> _Schedule:
     """Wait until the configuration has changed, is valid, and no job is running, even one that the console started."""
-    last_error, names = "", [job.name for job in current.jobs]
+    last_error = ""
+    names = [job.name for job in current.jobs]
     while True:
         process.pause(_RELOAD_SECONDS)
         try:
@@ -120,7 +121,9 @@ def _wait_for_change(config_file: Path | None, current: _Schedule, log: Log) -> 
 
 def create_context(config: Config, file: Path, log: Log) -> SchedulerContext:
     """Return a context whose jobs send notifications and publish metrics."""
-    cluster, clock, stopping = config.cluster.name, SystemClock(), threading.Event()
+    cluster = config.cluster.name
+    clock = SystemClock()
+    stopping = threading.Event()
     notifier = Notifier(config, clock, JsonReporter(log))
     listeners: list[JobListener] = [notifier]
     if arguments := metrics_arguments(config, file):

@@ -51,8 +51,10 @@ class ScheduleOverview(Value):
 
 def read_overview(config: Config, file: Path) -> ScheduleOverview:
     """Return the state of the configured jobs; raise ``ConfigurationError`` if there are none."""
-    cluster, now = config.cluster.name, SystemClock().now()
-    store, holder = JobStore(cluster, TextLog()), state.lock_holder(lock_name(cluster))
+    cluster = config.cluster.name
+    now = SystemClock().now()
+    store = JobStore(cluster, TextLog())
+    holder = state.lock_holder(lock_name(cluster))
     scheduler = SchedulerProcess(running=holder is not None, holder=holder)
     jobs = [
         describe_job(job, store.get(job.name), now, scheduler_running=scheduler.running)

@@ -114,7 +114,10 @@ class _Adoption:
     def __init__(
         self, file: Path, history: RestoreHistory | None, identity: Identity | None, reporter: Reporter
     ) -> None:
-        self._file, self._history, self._identity, self._reporter = file, history, identity, reporter
+        self._file = file
+        self._history = history
+        self._identity = identity
+        self._reporter = reporter
         self._is_configured = self._has_backup = False
 
     def run(self) -> Iterator[Finding]:

@@ -39,9 +39,11 @@ def follow_lost_databases(file: Path, history: RestoreHistory, directory: Path) 
     """Store their new connection strings in ``directory``: the scheduler does not have the target's variables."""
     config = load_config(file)
     for entry, secret in find_moved_databases(config, history):
-        old, new = _read(entry.dsn), _read(secret)
+        old = _read(entry.dsn)
+        new = _read(secret)
         if old and new and not _answers(old) and _answers(new):
-            path, key = directory / f"{slug(entry.name)}.dsn", ("databases", config.databases.index(entry))
+            path = directory / f"{slug(entry.name)}.dsn"
+            key = ("databases", config.databases.index(entry))
             state.write_durably(path, f"{new}\n")
             dsn = {"file": str(path.relative_to(file.parent))}
             update_config(file, {(*key, "dsn"): dsn, (*key, "restored_by"): history.restore_id})

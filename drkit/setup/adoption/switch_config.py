@@ -76,7 +76,9 @@ def _previous_settings(file: Path, restore_id: str) -> StateFile[list[tuple[KeyP
 
 class _Switch:
     def __init__(self, file: Path, config: Config, history: RestoreHistory) -> None:
-        self._file, self._config, self._history = file, config, history
+        self._file = file
+        self._config = config
+        self._history = history
         self._directory = _directory(file, history.restore_id)
         self._machines = CreatedServer.all_of(history)
         self._first = next(iter(self._machines.values())).server
@@ -157,7 +159,8 @@ class _Switch:
                 yield name
 
     def _drill_settings(self) -> Iterator[tuple[KeyPath, str]]:
-        drills, successors = self._config.drills, self._successors()
+        drills = self._config.drills
+        successors = self._successors()
         if watchdog := successors.get(drills.watchdog or ""):
             yield ("drills", "watchdog"), watchdog
         results = (result for result in self._history.results.values() if isinstance(result, MovedTraffic))

@@ -65,10 +65,12 @@ def update_secrets(file: Path) -> bool:
         SourceFailed: the API does not respond, or denies the access.
     """
     config = load_config(file)
-    release, prefix = ChartRelease.of(config), chart_settings(config).secret_prefix
+    release = ChartRelease.of(config)
+    prefix = chart_settings(config).secret_prefix
     paths = {group: release.path("secrets", f"{prefix}-{group}") for group in ("setup", "databases")}
     stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
-    restore, stored_setup = query_restore_id(release.api), base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
+    restore = query_restore_id(release.api)
+    stored_setup = base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
     if restore != config.cluster.restored_by and stored_setup and json.loads(stored_setup)["restore"] != restore:
         # New Secrets would start its pods.
         raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
@@ -99,7 +101,8 @@ def collect_secrets(file: Path, nodes: Sequence[NodeView], restore: str, delegat
     """
     config = load_config(file)
     require_usable_in_pods(config)
-    escrow, signer = read_escrow_facts(config, file), signing.existing_signer(config)
+    escrow = read_escrow_facts(config, file)
+    signer = signing.existing_signer(config)
     if escrow.exported_at is None or signer is None:
         raise PreflightFailed("drkit dies with the cluster, so it needs an exported escrow bundle", "drkit init")
     groups: SecretGroups = {group: {} for group in GROUPS}

@@ -103,7 +103,8 @@ def link_values(file: Path, directory: Path) -> Iterator[str]:
 
 def _require_same_for_helm(file: Path) -> None:
     """Helm reads YAML 1.1, in which ``on`` and ``no`` are booleans, and ``0644`` is octal."""
-    text, as_helm = read_config_text(file), YAML(typ="safe", pure=True)
+    text = read_config_text(file)
+    as_helm = YAML(typ="safe", pure=True)
     as_helm.version = (1, 1)
     if where := _first_difference(safe_yaml.load(text, YAML(typ="safe", pure=True)), safe_yaml.load(text, as_helm)):
         raise ConfigurationError(f"{file}: {where}: Helm would read this as a boolean or a number", "put it in quotes")
@@ -113,7 +114,8 @@ def _first_difference(own: object, helms: object, path: str = "") -> str:
     if own == helms:
         return ""
     if isinstance(own, list) and isinstance(helms, list):
-        own, helms = dict(enumerate(own)), dict(enumerate(helms))
+        own = dict(enumerate(own))
+        helms = dict(enumerate(helms))
     if isinstance(own, dict) and isinstance(helms, dict):
         found = (_first_difference(value, helms.get(key, ...), f"{path}.{key}") for key, value in own.items())
         return next(filter(None, found), path)

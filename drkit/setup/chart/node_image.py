@@ -102,7 +102,8 @@ def restore_image(site: Site, name: str, reporter: Reporter) -> PushedImage:
     missing = _nodes_without(site, nodes, name)
     if not missing:
         return PushedImage(image=name, nodes=[])
-    vault, archive = site.vaults[site.config.cluster.vaults[0]], _archive_name(site, name)
+    vault = site.vaults[site.config.cluster.vaults[0]]
+    archive = _archive_name(site, name)
     comment = vault.comments([archive]).get(archive)
     image = ImageArchive.model_validate(signing.decode_record("image", comment, site.verifier)) if comment else None
     if image is None or image.name != name or any(node.architecture != image.architecture for node in nodes):
@@ -126,7 +127,8 @@ def describe_archive(file: Path) -> ImageArchive:
                 return member.read() if member else b""
 
             (manifest,) = json.loads(read("manifest.json"))
-            tag, config = manifest["RepoTags"][0], read(manifest["Config"])
+            tag = manifest["RepoTags"][0]
+            config = read(manifest["Config"])
             architecture = json.loads(config)["architecture"]
     except (tarfile.TarError, LookupError, TypeError, ValueError) as error:
         raise UsageError("expected the output of docker save for one image with a tag", _BUILD_HINT) from error
@@ -148,7 +150,8 @@ def _archive_name(site: Site, image: str) -> str:
 
 def _store(site: Site, file: Path, image: ImageArchive, reporter: Reporter) -> None:
     """Store it uncompressed, so that Borg keeps each layer once."""
-    name, archive = site.config.cluster.vaults[0], _archive_name(site, image.name)
+    name = site.config.cluster.vaults[0]
+    archive = _archive_name(site, image.name)
     signer = signing.existing_signer(site.config)
     if signer is None:
         raise NoSuchPoint("there is no backup yet", "drkit init --kubernetes")

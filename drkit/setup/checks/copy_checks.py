@@ -38,7 +38,8 @@ def copy_checks(config: Config, file: Path) -> list[CheckSpec]:
 
 def _check_lock(config: Config, copy: StoredCopy) -> Finding:
     prove_lock(copy, datetime.now(UTC))
-    job, keep = config.schedule.copies, copy.settings.keep
+    job = config.schedule.copies
+    keep = copy.settings.keep
     if job and (longest_interval(job.cron) or 0) >= keep:
         message = f"each lock ends after {format_age(keep)}, before the next copy is made"
         return warning(message, f"raise copies.{copy.name}.keep, or copy more often with schedule.copies")
@@ -59,7 +60,8 @@ def _check_lifecycle(name: str, config: Config) -> Finding:
 
 
 def _estimate_size(file: Path, name: str) -> Finding:
-    site, now = open_site(file, lock_wait=1), datetime.now(UTC)
+    site = open_site(file, lock_wait=1)
+    now = datetime.now(UTC)
     settings = site.config.copies[name]
     try:
         points = sources_to_copy(site, site.read_catalog(), settings)
@@ -67,7 +69,8 @@ def _estimate_size(file: Path, name: str) -> Finding:
         return skipped("there is no backup yet")
     each = sum(source.size for sources in points.values() for source in sources)
     archived = [part.entry for part in archived_parts(site, make_reporter())] if settings.wal else []
-    runs, wal = _runs_in_a_month(site.config, now), wal_of_a_month(archived, timedelta(seconds=settings.keep), now)
+    runs = _runs_in_a_month(site.config, now)
+    wal = wal_of_a_month(archived, timedelta(seconds=settings.keep), now)
     month = runs * each + wal
     parts = f"{runs} × {format_size(each)}" + (f", and {format_size(wal)} of WAL" if wal else "")
     locked = month * settings.keep / _MONTH.total_seconds()
@@ -81,9 +84,11 @@ def _estimate_size(file: Path, name: str) -> Finding:
 def _runs_in_a_month(config: Config, now: datetime) -> int:
     """Assume daily copies if the user starts them."""
     times = CronSchedule(config.schedule.copies.cron if config.schedule.copies else "0 0 * * *")
-    runs, due = 0, next_due_time(times, now)
+    runs = 0
+    due = next_due_time(times, now)
     while due <= now + _MONTH:
-        runs, due = runs + 1, next_due_time(times, due)
+        runs = runs + 1
+        due = next_due_time(times, due)
     return runs
 
 

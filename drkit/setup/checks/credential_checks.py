@@ -91,7 +91,8 @@ def _check_files(config: Config, file: Path | None) -> Finding:
 
 def _sensitive_files(config: Config) -> tuple[set[Path], set[Path]]:
     """Return the files that hold secrets, and the public files that decide what drkit trusts."""
-    private, trusted = {Path(secrets.ENVIRONMENT_FILE)}, set()
+    private = {Path(secrets.ENVIRONMENT_FILE)}
+    trusted = set()
     for setting in find_secret_references(config):
         path = setting.value.file if isinstance(setting.value, Secret) else setting.value
         if path is None:

@@ -61,7 +61,8 @@ class _NewestTopology:
             return self._result
 
     def _read(self) -> dict[str, Any]:
-        vaults, verifier = open_vaults(self._config), signing.load_verifier(self._config)
+        vaults = open_vaults(self._config)
+        verifier = signing.load_verifier(self._config)
         listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
         for point in listing.points:
             for source in point.complete_sources:
@@ -91,7 +92,8 @@ def availability_checks(config: Config) -> list[CheckSpec]:
 
 def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
     document, warnings = topology.get()
-    target, section = config.targets[name], f"targets.{name}"
+    target = config.targets[name]
+    section = f"targets.{name}"
     if not document and not target.servers:
         target = target.model_copy(update={"servers": ["server"]})
     try:

@@ -107,7 +107,8 @@ def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
 
 
 def _check_watchdog(config: Config) -> Finding:
-    host, uses_provider = config.drills.watchdog, config.drills.provider == "hetzner"
+    host = config.drills.watchdog
+    uses_provider = config.drills.provider == "hetzner"
     if host is None:
         if not uses_provider:
             return skipped("not configured, and not needed without a provider")

@@ -38,7 +38,8 @@ _DF_FIELDS = 6
 _VERSION_WORDS = 2
 _SSH_FAILED = 255
 """ssh's own exit status (ssh, "EXIT STATUS")."""
-_MIN_BORG_VERSION, _MAX_BORG_VERSION = (1, 2), (1, 4)
+_MIN_BORG_VERSION = (1, 2)
+_MAX_BORG_VERSION = (1, 4)
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,8 @@ from drkit.setup.vault_keys import VOLUME_KEY_FILE, vault_key_options, volume_ke
 from drkit.vault import borg_command, guard
 from drkit.vault.borg import BORG
 
-_CHECK_SECONDS, _BORG_SECONDS = 180.0, 60.0
+_CHECK_SECONDS = 180.0
+_BORG_SECONDS = 60.0
 _UNUSED_REPOSITORY = "0" * 32
 _PATH_NOT_ALLOWED = 83
 _PATH_ALLOWED = frozenset({0, 13, 15, 42, 44, 52, 73})
@@ -60,8 +61,10 @@ def _check_keys(config: Config, name: str) -> Finding:
 
 
 def _require_restricted(config: Config, name: str, key: Path) -> None:
-    vault, setting = with_key(config.vaults[name], key), f"vaults.{name}.ssh.volume_key"
-    options, directory = volume_key_options(vault.url), volume_repositories_url(vault.url)
+    vault = with_key(config.vaults[name], key)
+    setting = f"vaults.{name}.ssh.volume_key"
+    options = volume_key_options(vault.url)
+    directory = volume_repositories_url(vault.url)
     login = run_remote(vault, ["pwd"])
     if login.status == SSH_FAILED:
         hint = f"add its public key to .ssh/authorized_keys, after {options}"

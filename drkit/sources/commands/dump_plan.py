@@ -38,7 +38,8 @@ def _stage(source: SourceEntry) -> int:
 
 
 def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
-    old, request = draft.shared(OldVolumes), draft.request
+    old = draft.shared(OldVolumes)
+    request = draft.request
     workload = Ref.parse(CommandDetails.of(source).entry["workload"])
     claims = [Ref(workload.namespace, name) for name in CommandDetails.of(source).claims]
     reused = [claim for claim in claims if claim in old.reused]

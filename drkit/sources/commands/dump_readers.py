@@ -20,7 +20,8 @@ OPLOG = ".oplog"
 """The collection of a MongoDB archive that holds the writes from the time of the dump."""
 END_OF_BLOCK = b"\xff\xff\xff\xff"
 _BLOCK = 1024 * 1024
-_MAX_TABLES, _MAX_NAME = 20_000, 255
+_MAX_TABLES = 20_000
+_MAX_NAME = 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
 _IDENTIFIER = rb"`(?>[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?>%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
@@ -48,7 +49,8 @@ class RewrittenDump:
     """A reader for the parts that ``rewrite`` yields for a dump."""
 
     def __init__(self, source: TarInput, rewrite: Callable[[io.BufferedReader], Iterator[bytes]]) -> None:
-        self._source, self._pending = source, bytearray()
+        self._source = source
+        self._pending = bytearray()
         self._parts = rewrite(io.BufferedReader(_RawReader(source), _BLOCK))
 
     def read(self, size: int) -> bytes:
@@ -91,7 +93,9 @@ def _add_table(counts: dict[str, int], name: bytes) -> str:
 def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
     """Count the rows of the INSERT statements."""
     counts: dict[str, int] = {}
-    database, table, last = b"", "", b""
+    database = b""
+    table = ""
+    last = b""
     while line := dump.readline(_BLOCK):
         last = line
         if table and (insert := _INSERT.match(line)):
@@ -109,7 +113,9 @@ def read_mysql(dump: io.BufferedReader) -> dict[str, int]:
 
 def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
     """Count the opening parentheses outside of strings, up to the end of an INSERT statement."""
-    rows, in_string, escape = 0, 0, b""
+    rows = 0
+    in_string = 0
+    escape = b""
     while text:
         plain = (escape + text).replace(b"\\\\", b"").replace(b"\\'", b"")
         parts = plain.split(b"'")
@@ -127,16 +133,22 @@ def read_postgres(dump: io.BufferedReader) -> dict[str, int]:
     """Count the rows of the COPY statements in the sections that ``postgres.sh`` writes."""
     counts: dict[str, int] = {}
     mark = dump.readline(_MAX_NAME).removesuffix(b"roles\n")
-    database, table, last, has_heading = b"", "", b"\n", False
+    database = b""
+    table = ""
+    last = b"\n"
+    has_heading = False
     while line := dump.readline(_BLOCK):
-        is_continued, last = not last.endswith(b"\n"), line
+        is_continued = not last.endswith(b"\n")
+        last = line
         if is_continued:
             continue
         if line.startswith(mark):
             name = re.search(rb" database ((?:[0-9a-f]{2})+) ", line)
-            database, table = bytes.fromhex(name[1].decode()) if name else b"", ""
+            database = bytes.fromhex(name[1].decode()) if name else b""
+            table = ""
         elif line == b"\\.\n":
-            table, has_heading = "", False
+            table = ""
+            has_heading = False
         elif table:
             counts[table] += 1
         elif line.startswith(b"-- Data for Name: "):
@@ -155,7 +167,8 @@ def read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
     while next_document(dump):
         pass
     counts: dict[str, int] = {}
-    finished, dropped = set(), set()
+    finished = set()
+    dropped = set()
     while dump.peek(1):
         header = NAMESPACE.match(next_document(dump))
         if header is None:
@@ -189,7 +202,8 @@ def next_document(dump: io.BufferedReader) -> bytes:
 
 def read_redis(dump: io.BufferedReader) -> dict[str, int]:
     """Check the first and the last bytes of an RDB snapshot, which a line of ACL users may follow."""
-    magic, tail = dump.read(6), b""
+    magic = dump.read(6)
+    tail = b""
     while block := dump.read(_BLOCK):
         tail = (tail + block)[-_BLOCK:]
     if tail.endswith(b"end of ACL users\n"):

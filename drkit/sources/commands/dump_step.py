@@ -58,7 +58,8 @@ class LoadDump(Step):
         return self.source.partition("/")[2]
 
     def data_location(self, context: RestoreContext) -> DataLocation:
-        dump, namespace = CommandDetails.of(context.sources[self.source]), self.workload.namespace
+        dump = CommandDetails.of(context.sources[self.source])
+        namespace = self.workload.namespace
         return DataLocation(
             claims=tuple(Ref(namespace, name) for name in dump.claims),
             hosts=tuple(f"{namespace}/{name}" for name in dump.services),
@@ -66,7 +67,8 @@ class LoadDump(Step):
 
     def reason_to_wait(self, call: StepCall) -> str:
         """Name a loading volume that the workload mounts. If the workload is not found, any in its namespace counts."""
-        api, (namespace, name) = admin_api(call), self.workload
+        api = admin_api(call)
+        (namespace, name) = self.workload
         loading = [claim for location in call.context.loading().values() for claim in location.claims]
         paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
         workloads = [workload for path in paths if (workload := get_if_exists(api, path))]
@@ -78,7 +80,8 @@ class LoadDump(Step):
         return ""
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        live, (namespace, name) = context.shared(LiveObjects), self.workload
+        live = context.shared(LiveObjects)
+        (namespace, name) = self.workload
         paths = (f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}" for plural in _WORKLOADS)
         workloads = [workload for path in paths if (workload := live.get(namespace, path))]
         if not workloads and namespace not in context.plan.namespaces:
@@ -108,7 +111,10 @@ class LoadDump(Step):
             return GivenUp(sources=(self.source,))
 
     def _load_and_compare(self, call: StepCall, retry: str) -> LoadedDump:
-        api, entry, plan, source = admin_api(call), self._source_config(call), call.context.plan, call.source
+        api = admin_api(call)
+        entry = self._source_config(call)
+        plan = call.context.plan
+        source = call.source
         is_new = plan.mode.is_rebuild or bool(plan.namespaces) or self._is_suspended(api)
         pod = self._start_workload(api, entry, call) if is_new else find_workload_pod(api, entry)
         _require_own_storage(pod, plan)
@@ -187,7 +193,8 @@ def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
 
 def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: str, allow_partial: bool) -> LoadedDump:
     """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
-    source, preset = call.source, pod.preset
+    source = call.source
+    preset = pod.preset
     if pod.entry.commands:
         call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
         return LoadedDump(unverified=True)

@@ -26,7 +26,9 @@ _CHECKSUM = slice(-9, -1)
 def skip_view_changes(dump: io.BufferedReader) -> Iterator[bytes]:
     """Yield the archive with the same length, and with the checksum of its oplog corrected."""
     yield dump.read(4)
-    is_header, in_oplog, correction = False, False, 0
+    is_header = False
+    in_oplog = False
+    correction = 0
     while dump.peek(1):
         document = bytearray(next_document(dump))
         if is_header and (header := NAMESPACE.match(bytes(document))):
@@ -45,10 +47,12 @@ def _skip_entry(entry: bytearray, correction: int) -> int:
     match = _CHANGES_VIEWS.match(entry)
     if not (match or correction):
         return 0
-    changed, table = bytearray(4 + len(entry)), _crc_table()
+    changed = bytearray(4 + len(entry))
+    table = _crc_table()
     if match:
         position = match.start("operation")
-        changed[4 + position], entry[position] = entry[position] ^ ord("n"), ord("n")
+        changed[4 + position] = entry[position] ^ ord("n")
+        entry[position] = ord("n")
     for byte in changed:
         correction = table[(correction ^ byte) & 0xFF] ^ (correction >> 8)
     return correction

@@ -39,7 +39,8 @@ _UNLIKE_THE_ORIGINAL = re.compile(
 _COULD_NOT_RUN = frozenset({125, 126, 127, 132, 137})
 """The exit statuses for a failure of Docker, a missing program, another processor, and a kill for want of memory."""
 _ELSEWHERE_HINT = "test it in a rehearsal, then list it under verify.skip_restore in drkit.yaml"
-_MAX_SHOWN, _MAX_REPORT_BYTES = 20, 256 * 1024
+_MAX_SHOWN = 20
+_MAX_REPORT_BYTES = 256 * 1024
 
 
 def verify_command_dump(call: VerifyCall) -> list[Finding]:
@@ -81,7 +82,10 @@ def _judge(call: VerifyCall, refused: list[str], lost: list[str]) -> list[Findin
 
 class _ScratchLoad:
     def __init__(self, call: VerifyCall, programs: ScratchPrograms, root: Path, log: IO[bytes]) -> None:
-        self._call, self._programs, self._root, self._log = call, programs, root, log
+        self._call = call
+        self._programs = programs
+        self._root = root
+        self._log = log
         self._details = CommandDetails.of(call.entry)
         self._preset = find_preset(self._details.settings.preset)
         self._server, self._sockets, self._client = scratch_space.make_directories(root, programs.user)

@@ -27,7 +27,8 @@ _SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/sbin", "/usr/local/bin")
 _PARTS = ("bin", "sbin", "scripts", "lib", "lib64", "share")
 """The directories of an installation. Their parent may be a home directory."""
 _HARDWARE = tuple(map(Path, ("/proc/cpuinfo", "/proc/meminfo", "/sys/devices/system/cpu")))
-_VERSION_SECONDS, _COPY_SECONDS = 60.0, 600.0
+_VERSION_SECONDS = 60.0
+_COPY_SECONDS = 600.0
 # The container ends when its stdin closes, which the kernel does however drkit exits.
 _UNTIL_EOF = 'exec 3<&0; "$@" </dev/null 3<&- & job=$!; (cat <&3; kill -9 "$job") >/dev/null 2>&1 & wait "$job"'
 
@@ -104,7 +105,8 @@ class ImagePrograms:
         self, command: ScratchCommand, stdout: int | IO[bytes], log: IO[bytes]
     ) -> Iterator[subprocess.Popen[bytes]]:
         """Run a command in a container of its own until the block ends."""
-        docker, name = docker_client.docker_cli(os.environ), f"{command.write.parent.name}.{command.write.name}"
+        docker = docker_client.docker_cli(os.environ)
+        name = f"{command.write.parent.name}.{command.write.name}"
         options = docker_client.run_options(name, "65534:65534", write=command.write, read=command.read)
         variables = [f"--env={variable}={docker_client.VOLUME}" for variable in ("TMPDIR", "HOME")]
         argv = [*docker.command, *options, *variables, self.image, "-c", _UNTIL_EOF, "drkit", *command.argv]
@@ -161,7 +163,8 @@ def _find_installations(details: CommandDetails, bin_dirs: Sequence[Path]) -> li
         raise PreflightFailed("sqlite3 is not installed on this machine", "install sqlite3")
     if details.server not in SERVERS:
         raise PreflightFailed("the backup does not record the version of its server", "drkit backup")
-    server, wanted = SERVERS[details.server], f"{details.server} {details.series}"
+    server = SERVERS[details.server]
+    wanted = f"{details.server} {details.series}"
     setting = ", and add DIR/bin to verify.bin_dirs in drkit.yaml" if "DIR" in server.installation else ""
     installation = server.installation.format(series=details.series)
     hint = f"{installation}{setting}; or start a Docker engine that can pull the source's image"

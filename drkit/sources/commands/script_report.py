@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from drkit.common.text_format import first_lines, printable
 
-_MAX_LINES, _MAX_LENGTH = 20, 300
+_MAX_LINES = 20
+_MAX_LENGTH = 300
 
 
 @dataclass(frozen=True)

@@ -261,13 +261,15 @@ def _drain_and_finish(running: PodProcess) -> bytes:
 
 
 def _wait_until_loaded(running: PodProcess) -> ScriptReport:
-    output, end = b"", b"\n"
+    output = b""
+    end = b"\n"
     while not end.endswith(_LOADED):
         block = os.read(running.fileno(), _BLOCK)
         if not block:
             _finish(running)
             raise SourceFailed("the load ended without a result", "check the pod: kubectl logs")
-        output, end = output + block[: _MAX_REPORT_BYTES - len(output)], (end + block)[-len(_LOADED) :]
+        output = output + block[: _MAX_REPORT_BYTES - len(output)]
+        end = (end + block)[-len(_LOADED) :]
     return ScriptReport(output)
 
 

@@ -72,7 +72,8 @@ class NodeImages:
             raise SourceFailed(f"{self.node.name} no longer has it")
         if name.partition("@")[2] not in {"", self.images[name].digest}:
             raise SourceFailed(f"{self.node.name} has another image under this digest")
-        content, pending = ImageContent({}, {}), [self.images[name].digest]
+        content = ImageContent({}, {})
+        pending = [self.images[name].digest]
         while pending and len(content.documents) < _MAX_DOCUMENTS:
             digest = pending.pop()
             if digest in self._blobs and digest not in content.documents:
@@ -89,7 +90,8 @@ class NodeImages:
 
     def copy_blob(self, digest: str, size: int, write: Write) -> None:
         """Pass a blob to ``write``, and fail unless it has this size and digest."""
-        checksum, count = hashlib.sha256(), 0
+        checksum = hashlib.sha256()
+        count = 0
         with self.node.open([*_CTR, "content", "get", digest]) as output:
             reader = PipeReader(output.fileno())
             while count <= size and (block := reader.read(_BLOCK_BYTES)):

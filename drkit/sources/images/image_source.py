@@ -58,8 +58,10 @@ def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
     uses: defaultdict[str, ImageUse] = defaultdict(ImageUse)
     for path, keys in _POD_SPEC_BY_LIST.items():
         for obj in list_if_served(api, path):
-            spec, created = fields.mapping(obj, *keys), _creation_time(obj)
-            node, is_active = fields.text(spec, "nodeName"), fields.text(obj, "status", "phase") not in _ENDED
+            spec = fields.mapping(obj, *keys)
+            created = _creation_time(obj)
+            node = fields.text(spec, "nodeName")
+            is_active = fields.text(obj, "status", "phase") not in _ENDED
             for container, digest in _list_containers(obj, spec):
                 use = uses[full_image_name(fields.text(container, "image"))]
                 use.is_needed |= is_active
@@ -125,7 +127,9 @@ class _ImageCollector:
     def __init__(
         self, source: ImageSource, uses: dict[str, ImageUse], architectures: dict[str, str], write: Write
     ) -> None:
-        self._config, self._uses, self._architectures = source.config, uses, architectures
+        self._config = source.config
+        self._uses = uses
+        self._architectures = architectures
         self._nodes = {node.name: NodeImages(node) for node in source.nodes}
         self._archive = ImageArchiveWriter(write)
         self._saved: dict[str, list[str]] = {}

@@ -121,7 +121,8 @@ class ImportImages(Step):
     source: str = IMAGES
 
     def run(self, call: StepCall) -> None:
-        saved, machines = ImageDetails.of(call.source).saved, call.context.shared(TargetMachines)
+        saved = ImageDetails.of(call.source).saved
+        machines = call.context.shared(TargetMachines)
         architectures = {view.name: view.architecture for view in NodeView.read_all(admin_api(call))}
 
         def import_on(name: str) -> None:

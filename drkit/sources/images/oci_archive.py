@@ -14,7 +14,8 @@ from drkit.common.streams import Write
 from drkit.common.tar import TarEntry, TarInput, TarWriter, read_tar
 from drkit.sources.images.containerd import ImageContent, NodeImages
 
-_INDEX, _LAYOUT = "index.json", "oci-layout"
+_INDEX = "index.json"
+_LAYOUT = "oci-layout"
 _BLOBS = "blobs/"
 _NAME = "io.containerd.image.name"
 _BLOCK_BYTES = 256 * 1024
@@ -25,7 +26,8 @@ class ImageArchiveWriter:
     """Streams images from nodes into one archive."""
 
     def __init__(self, write: Write) -> None:
-        self._write, self._tar = write, TarWriter(write)
+        self._write = write
+        self._tar = TarWriter(write)
         self._written: set[str] = set()
         self._manifests: list[dict[str, Any]] = []
         self._tar.add(TarEntry(_LAYOUT), b'{"imageLayoutVersion":"1.0.0"}')
@@ -74,7 +76,8 @@ def list_archived_images(archive: TarInput) -> set[str]:
     Raises:
         VerificationFailed: a blob does not have its digest, or the manifest of an image is missing.
     """
-    digests, manifests = set(), []
+    digests = set()
+    manifests = []
     for entry, content in read_tar(archive):
         if entry.name == _INDEX:
             manifests = fields.items(json.loads(content.read_all(_MAX_INDEX_BYTES)), "manifests")
@@ -99,7 +102,8 @@ def select_images(archive: TarInput, architecture: str, *, without: Collection[s
         without: the names that the node has already. A tag there may be newer than the backup.
     """
     blocks: list[bytes] = []
-    writer, index = TarWriter(blocks.append), b""
+    writer = TarWriter(blocks.append)
+    index = b""
     for entry, content in read_tar(archive):
         if entry.name == _INDEX:
             index = content.read_all(_MAX_INDEX_BYTES)

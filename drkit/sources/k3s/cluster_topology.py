@@ -79,7 +79,8 @@ class TopologySource:
     def _network_volumes(self) -> list[dict[str, Any]]:
         if self.kube is None:
             return []
-        volumes, claims = list_if_served(self.kube, VOLUMES), list_if_served(self.kube, CLAIMS)
+        volumes = list_if_served(self.kube, VOLUMES)
+        claims = list_if_served(self.kube, CLAIMS)
         return [asdict(volume) for volume in find_network_volumes(volumes, claims)]
 
     def _autoscaler(self) -> dict[str, list[str]]:

@@ -107,7 +107,8 @@ class ServerFiles(_HostFiles):
             return ()
         from drkit.sources.k3s.server_files import NodeDepartures, ServerFilesSource
 
-        extra, vaults = tuple(call.config.server_files.extra), call.config.cluster.vaults
+        extra = tuple(call.config.server_files.extra)
+        vaults = call.config.cluster.vaults
         departures = NodeDepartures(call.api) if call.api else None
         return [
             ServerFilesSource(node, extra, vaults=vaults)
@@ -174,7 +175,8 @@ class Topology(SourceKind[TopologyDetails]):
     def verify(self, call: VerifyCall) -> Iterator[Finding]:
         from drkit.sources.k3s.cluster_topology import count_stored_resources
 
-        found, expected = count_stored_resources(call.vault, call.entry), self.details.of(call.entry).counts
+        found = count_stored_resources(call.vault, call.entry)
+        expected = self.details.of(call.entry).counts
         if found != expected:
             yield Finding(message=f"found {found}, expected {expected}")
 

@@ -87,7 +87,8 @@ def find_referenced_files(files: Mapping[str, bytes], unit: str) -> ReferencedFi
     Raises:
         SourceFailed: a unit or a k3s configuration file is invalid.
     """
-    settings, service = k3s.parse_settings(files, unit), k3s.parse_service(files, unit)
+    settings = k3s.parse_settings(files, unit)
+    service = k3s.parse_service(files, unit)
     options = _effective_options(files, settings.config, service)
     generated = {f"{settings.server_directory}/cred/encryption-config.json"} if "secrets-encryption" in options else ()
 

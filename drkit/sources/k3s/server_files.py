@@ -180,7 +180,8 @@ class _K3sConfigFiles:
         try:
             for path, mode, content in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
                 if mode:
-                    self._modes[path], self.contents[path] = int(mode, 8) & 0o777, base64.b64decode(content)
+                    self._modes[path] = int(mode, 8) & 0o777
+                    self.contents[path] = base64.b64decode(content)
                 else:
                     self._too_large.add(path)
         except ValueError as error:

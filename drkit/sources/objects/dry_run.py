@@ -71,7 +71,8 @@ def _exists_unchanged(api: KubeApi, path: str, obj: Object) -> bool:
 def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
     """Return whether a dry run cannot test the object, and the rejection if there is one."""
     metadata = obj.get("metadata") or {}
-    namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
+    namespace = str(metadata.get("namespace", ""))
+    name = str(metadata.get("name", ""))
     kind_name = f"{kind.api_version}/{kind.plural}"
     if kind_name == "v1/services":
         obj = without_cluster_ip(obj)

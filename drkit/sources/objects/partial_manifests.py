@@ -39,7 +39,8 @@ def select_earlier(
 
 def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceEntry:
     """Return the entry with the older exports that supply its missing kinds. ``earlier`` is newest first."""
-    newer, supplements = [ExportDetails.of(source)], []
+    newer = [ExportDetails.of(source)]
+    supplements = []
     for older in earlier:
         details = ExportDetails.of(older)
         kinds = [
@@ -112,7 +113,8 @@ def _read_earlier(
 ) -> list[_Item]:
     items: list[_Item] = []
     for supplement in ExportDetails.of(source).earlier:
-        older, kinds = supplement.source, supplement.kinds
+        older = supplement.source
+        kinds = supplement.kinds
         when = format_timestamp(older.ended) if older.ended else "an earlier day"
         try:
             with open_checked(vaults[older.vault], older) as reader:

@@ -55,7 +55,8 @@ class Spool:
         """
         compressed = zlib.compress(content, _COMPRESSION_LEVEL if len(content) >= _MIN_COMPRESSED_BYTES else 0)
         with self._lock:
-            number, self._records = self._records, self._records + 1
+            number = self._records
+            self._records = self._records + 1
         # Each spool has its own key and each item its own number, so no nonce is reused.
         encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
         with self._lock:

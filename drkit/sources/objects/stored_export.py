@@ -31,7 +31,8 @@ _MAX_SHOWN = 20
 
 def verify_export(call: VerifyCall) -> list[Finding]:
     """Compare an export with its details. If the call has a cluster, also apply the objects there as a dry run."""
-    name, api = call.entry.name, call.api
+    name = call.entry.name
+    api = call.api
     with closing(read_stored_objects(call.vault, call.entry)) as objects:
         if api is None:
             for _ in objects:

@@ -151,7 +151,8 @@ def _list_live(api: KubeApi) -> Iterator[TypedObject]:
 
 
 def _find_served(api: KubeApi, candidates: Iterable[tuple[str, str]]) -> set[tuple[str, str]]:
-    wanted, served = set(candidates), set[tuple[str, str]]()
+    wanted = set(candidates)
+    served = set[tuple[str, str]]()
     for version in {version for version, _ in wanted}:
         with suppress(KubeRefused):
             resources = fields.items(api.get(f"/{'apis' if '/' in version else 'api'}/{version}"), "resources")

@@ -143,7 +143,8 @@ def dsn_sources(config: Config) -> list[Source]:
         ConfigurationError: no connection string can be read, and there is nothing else to back up.
     """
     reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
-    entries, unavailable = [], []
+    entries = []
+    unavailable = []
     for entry in (entry for entry in config.databases if isinstance(entry, DsnDatabase)):
         try:
             entries.append((entry, read_dsn(entry, "databases")))

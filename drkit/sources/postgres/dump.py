@@ -42,7 +42,8 @@ from drkit.sources.postgres.load.schema_privileges import read_schemas
 from drkit.sources.postgres.source_settings import read_source_settings
 
 _BLOCK = 256 * 1024
-_GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003
+_GATHER_BYTES = 60_000
+_GATHER_SECONDS = 0.003
 _BUSY_STATES = (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, UNDEFINED_SCHEMA, SERIALIZATION_FAILURE, DEADLOCK)
 _SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")
 
@@ -72,7 +73,9 @@ class DatabaseDump:
 
     def __init__(self, access: DumpSource, session: ManagedSession, cleanup: ExitStack, *, checksums: bool) -> None:
         self.access = access
-        self._session, self._cleanup, self._checksums = session, cleanup, checksums
+        self._session = session
+        self._cleanup = cleanup
+        self._checksums = checksums
         self._fingerprint = Fingerprint()
         self._warnings: list[str] = []
         # The owner of a database can lock its catalogs too.
@@ -131,7 +134,8 @@ class DatabaseDump:
 
     def details(self) -> dict[str, Any]:
         """Return the metadata for the descriptor. Valid after ``finish``."""
-        server, warnings = self.server, list(self._warnings)
+        server = self.server
+        warnings = list(self._warnings)
         if unlogged := [table.name for table in self._tables if table.unlogged_on_standby]:
             warnings.append(f"a standby has no rows of unlogged tables; these will be empty: {', '.join(unlogged)}")
         if (client := major_version(self._client_version)) != server.major:
@@ -172,7 +176,8 @@ class DatabaseDump:
 
     def _take_snapshot(self) -> str:
         """Export a snapshot, and lock its names to their objects."""
-        session, label = self._session, self.access.display_name
+        session = self._session
+        label = self.access.display_name
         if system_catalog.is_replay_paused(session):
             raise SourceFailed(
                 f"{label}: WAL replay is paused on this standby, so the backup would be stale",

@@ -14,7 +14,9 @@ from pathlib import Path
 
 from drkit.cluster.sql.sql_session import RowTotals
 
-PRE_DATA, DATA, POST_DATA = 2, 3, 4
+PRE_DATA = 2
+DATA = 3
+POST_DATA = 4
 TABLE_DATA = "TABLE DATA"
 SEQUENCE_SET = "SEQUENCE SET"
 GENERATED_VALUES = "values of generated column"
@@ -180,7 +182,8 @@ def for_other_releases(entry: TocEntry) -> TocEntry:
 
 def list_items(statement: str) -> Iterator[str]:
     """Yield the comma-separated items inside the first pair of parentheses."""
-    depth, item = 0, ""
+    depth = 0
+    item = ""
     for token in _TOKEN.findall(statement):
         if depth == 1 and token in (",", ")"):
             yield item
@@ -201,7 +204,9 @@ def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[st
     table = _CREATE_TABLE.match(definition)
     if table is None:
         return _split_domain(definition)
-    items, columns, statements = list(list_items(definition)), [], {}
+    items = list(list_items(definition))
+    columns = []
+    statements = {}
     for item in map(str.strip, items):
         if item.startswith("CONSTRAINT "):
             name = item.removeprefix("CONSTRAINT ").partition(" CHECK ")[0]
@@ -306,7 +311,9 @@ class DumpReader:
 
     def __init__(self, blocks: Iterable[bytes]) -> None:
         self._blocks = iter(blocks)
-        self._buffer, self._position, self._received = b"", 0, 0
+        self._buffer = b""
+        self._position = 0
+        self._received = 0
         self._overhead = 0
 
     @property
@@ -323,11 +330,14 @@ class DumpReader:
         header = self._take(11)
         if not header.startswith(b"PGDMP"):
             raise InvalidDump("the input does not appear to be a valid archive")
-        version, offset_bytes = tuple(header[5:7]), header[9] if header[10] == _CUSTOM else None
+        version = tuple(header[5:7])
+        offset_bytes = header[9] if header[10] == _CUSTOM else None
         if not (1, 14) <= version <= (1, 16):
             raise UnsupportedDump(f"drkit does not know version {version[0]}.{version[1]} of pg_dump's format")
         header += self._take((1 if version >= (1, 15) else _INT_BYTES) + 7 * _INT_BYTES)  # compression and time
-        database, server, client = self._text(), self._text(), self._text()
+        database = self._text()
+        server = self._text()
+        client = self._text()
         entries: list[TocEntry] = []
         for _ in range(self._integer()):
             entries.append(self._entry(version, offset_bytes, entries[-1].section if entries else PRE_DATA))
@@ -393,7 +403,8 @@ class DumpReader:
         """Read the data after the TOC into the totals, by entry id. Return the ids that have data."""
         entry_ids = set()
         while self._position < len(self._buffer) or self._next_block():
-            kind, number = self._take(1)[0], self._integer()
+            kind = self._take(1)[0]
+            number = self._integer()
             entry_ids.add(number)
             if kind == _LARGE_OBJECTS_BLOCK:
                 while self._integer():
@@ -407,7 +418,8 @@ class DumpReader:
     def table_data(self, entry_ids: Collection[int]) -> Iterator[tuple[int, bytes]]:
         """Read the data after the TOC, and yield the blocks of these tables, each with its entry id."""
         while self._position < len(self._buffer) or self._next_block():
-            kind, number = self._take(1)[0], self._integer()
+            kind = self._take(1)[0]
+            number = self._integer()
             if kind == _LARGE_OBJECTS_BLOCK:
                 while self._integer():
                     self._skip_chunks()
@@ -437,10 +449,12 @@ class DumpReader:
                 self._add_runs(totals)
 
     def _add_runs(self, totals: RowTotals) -> None:
-        end, count = self._position, 0
+        end = self._position
+        count = 0
         for rows, pattern in _RUNS.items():
             while run := pattern.match(self._buffer, end):
-                end, count = run.end(), count + rows
+                end = run.end()
+                count = count + rows
         if totals.checksum is None:
             totals.rows += count
         else:
@@ -448,7 +462,8 @@ class DumpReader:
         self._position = end
 
     def _next_block(self) -> bool:
-        self._buffer, self._position = next(self._blocks, b""), 0
+        self._buffer = next(self._blocks, b"")
+        self._position = 0
         self._received += len(self._buffer)
         return bool(self._buffer)
 
@@ -462,7 +477,8 @@ class DumpReader:
             yield piece
 
     def _take(self, size: int) -> bytes:
-        start, end = self._position, self._position + size
+        start = self._position
+        end = self._position + size
         if start <= end <= len(self._buffer):
             self._position = end
             return self._buffer[start:end]

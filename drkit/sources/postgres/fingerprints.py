@@ -108,7 +108,8 @@ def take_fingerprint(session: ManagedSession, *, checksums: bool, original: Dump
         checksums: also compute a checksum of each table.
         original: the details of the dump, so that the same columns are hashed in the same encoding.
     """
-    tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
+    tables = system_catalog.list_tables(session)
+    encoding = "SQL_ASCII"  # no conversion
     if original is not None:
         tables = [_with_recorded_columns(table, original.tables.get(table.name)) for table in tables]
         encoding = original.encoding
@@ -178,7 +179,8 @@ def compare_restored(
     Args:
         missing: the tables and sequences whose data was refused, with the number of refused rows.
     """
-    expected, missing = details.fingerprint, missing or {}
+    expected = details.fingerprint
+    missing = missing or {}
     prepare_session(session)
     session.execute(set_statement(details.session, local=False))
     secured = session.execute(_MAKE_READABLE).fetchall()
@@ -200,8 +202,10 @@ def compare_restored(
 
 def compare_computed(session: SqlSession, details: DumpDetails) -> list[str]:
     """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
-    views, tables = details.fingerprint.materialized_views, details.fingerprint.generated_columns
-    label, causes = "generated columns of {name}", "a function or a text search configuration changed"
+    views = details.fingerprint.materialized_views
+    tables = details.fingerprint.generated_columns
+    label = "generated columns of {name}"
+    causes = "a function or a text search configuration changed"
     return [
         *_compare_computed(session, details, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
         *_compare_computed(session, details, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes=causes),
@@ -221,14 +225,16 @@ def _read_sequences(session: SqlSession) -> dict[str, SequenceState]:
 def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     """Describe each mismatch. Checksums are compared only if both fingerprints have them."""
     problems: list[str] = []
-    before, after = expected.tables, actual.tables
+    before = expected.tables
+    after = actual.tables
     for name in sorted(before.keys() | after.keys()):
         if name not in after:
             problems.append(f"table {name} is missing (expected {before[name].rows} rows)")
         elif name not in before:
             problems.append(f"table {name} was not expected ({after[name].rows} rows)")
     for root, names in _group_partitions(expected, sorted(before.keys() & after.keys())).items():
-        (rows, checksum), (actual_rows, actual_checksum) = _sum_partitions(before, names), _sum_partitions(after, names)
+        (rows, checksum) = _sum_partitions(before, names)
+        (actual_rows, actual_checksum) = _sum_partitions(after, names)
         if rows != actual_rows:
             problems.append(f"table {root} has {actual_rows} rows, expected {rows}")
         elif None not in (checksum, actual_checksum) and checksum != actual_checksum:
@@ -245,7 +251,8 @@ def _group_partitions(fingerprint: Fingerprint, names: Iterable[str]) -> dict[st
 
 
 def _sum_partitions(tables: Mapping[str, TableFingerprint], names: Sequence[str]) -> tuple[int, object]:
-    rows, checksums = sum(tables[name].rows for name in names), [tables[name].checksum for name in names]
+    rows = sum(tables[name].rows for name in names)
+    checksums = [tables[name].checksum for name in names]
     if len(names) == 1 or None in checksums:
         return rows, None if None in checksums else checksums[0]
     return rows, sum(int(checksum.removeprefix(_CHECKSUM_PREFIX)) for checksum in checksums if checksum)
@@ -341,7 +348,8 @@ def _compare_computed(
     columns = {name: names for name, names, *_ in session.execute(relations).fetchall()} if expected else {}
     warnings = []
     for root, names in _group_partitions(details.fingerprint, expected).items():
-        what, recorded = label.format(name=root), [digest for name in names if (digest := expected[name])]
+        what = label.format(name=root)
+        recorded = [digest for name in names if (digest := expected[name])]
         if len(recorded) < len(names):
             warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")
             continue

@@ -149,7 +149,9 @@ class Databases(SourceKind[DumpDetails]):
             yield f"{rows:>12}  {table}"
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterator[PointDifference]:
-        name, before, after = new.name, self.details.of(old), self.details.of(new)
+        name = new.name
+        before = self.details.of(old)
+        after = self.details.of(new)
         yield from diff_mappings(name, "table", before.row_counts, after.row_counts)
         for table, fingerprint in before.tables.items():
             checksums = {fingerprint.checksum, after.tables.get(table, fingerprint).checksum}

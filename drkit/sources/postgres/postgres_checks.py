@@ -111,7 +111,8 @@ def _check_wal_stream(stream: WalStream) -> str | Finding:
     with stream.connect() as primary, primary.session() as session:
         primary.require_safe_settings(session)
         primary.identify(session)
-        server, received = primary.profile(session), primary.received_lsn(session)
+        server = primary.profile(session)
+        received = primary.received_lsn(session)
     for program in ("pg_receivewal", "pg_basebackup"):
         programs.find_client(program, server.major, primary.bin_dirs)
     require_recoverable(stream.config, server)

@@ -186,7 +186,8 @@ def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present
     membership = _MEMBERSHIP.match(statement)
     if membership is None:
         return False
-    group, member = _unquote(membership[1]), _unquote(membership[2])
+    group = _unquote(membership[1])
+    member = _unquote(membership[2])
     if member in missing:
         return group in present or group in missing
     return member in present and group in missing and not membership["rest"].startswith(_CREATOR_OPTIONS)

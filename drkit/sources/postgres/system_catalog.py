@@ -409,7 +409,8 @@ def property_statements(
         queries.append(f"alter database {database} is_template true")
     if original["comment"] and not current["comment"]:
         queries.append(f"comment on database {database} is {quote_literal(original['comment'])}")
-    grants, existing = original["privileges"], current["privileges"]
+    grants = original["privileges"]
+    existing = current["privileges"]
     if grants is not None and (existing is None or (resumed and all(grant in grants for grant in existing))):
         queries.append(f"revoke all on database {database} from public")
         queries += [_grant_statement(database, *grant) for grant in grants]

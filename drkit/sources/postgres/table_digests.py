@@ -86,12 +86,14 @@ class ScriptDigester:
         end = data.find(b"\n")
         if end < 0:
             return data, False
-        line, rest = data[: end + 1], data[end + 1 :]
+        line = data[: end + 1]
+        rest = data[end + 1 :]
         # Quoted names may contain newlines, so these statements continue until their quotes close.
         self._statement += line
         if self._statement.startswith((b"COPY ", b"SELECT pg_catalog.setval(")) and self._statement.count(b'"') % 2:
             return rest, True
-        statement, self._statement = self._statement.rstrip(b"\n"), b""
+        statement = self._statement.rstrip(b"\n")
+        self._statement = b""
         self._handle_statement(statement)
         return rest, True
 

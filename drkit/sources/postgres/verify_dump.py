@@ -65,7 +65,8 @@ def verify_database(call: VerifyCall) -> list[Finding]:
 @contextmanager
 def restored_database(call: VerifyCall, major: int) -> Iterator[tuple[Dsn, list[Finding]]]:
     """Do what ``verify_database`` does in a server of this version, and yield the database with the findings."""
-    details, name = DumpDetails.of(call.entry), f"verify_{call.entry.sha256[:16]}"
+    details = DumpDetails.of(call.entry)
+    name = f"verify_{call.entry.sha256[:16]}"
     with _scratch_server(call, major, details.versions.extensions) as scratch:
         require_room(scratch.dumps.parent.parent, details.disk_bytes)
         yield scratch.dsn(name), _restore_and_compare(call, details, scratch, name)
@@ -73,7 +74,8 @@ def restored_database(call: VerifyCall, major: int) -> Iterator[tuple[Dsn, list[
 
 def roles_major(call: VerifyCall) -> int:
     """Return the version of PostgreSQL that the dumps of the roles' server need."""
-    named, cluster = GlobalsDetails.of(call.entry).databases, f"database/{call.entry.name.partition('/')[2]}/"
+    named = GlobalsDetails.of(call.entry).databases
+    cluster = f"database/{call.entry.name.partition('/')[2]}/"
     majors = [
         programs.client_major(DumpDetails.of(dump))
         for dump in call.descriptor.sources
@@ -106,7 +108,8 @@ def _scratch_server(call: VerifyCall, major: int, needed: Collection[str]) -> It
 
 
 def _restore_and_compare(call: VerifyCall, details: DumpDetails, scratch: ScratchServer, name: str) -> list[Finding]:
-    source, target = call.entry, scratch.dsn(name)
+    source = call.entry
+    target = scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _require_extensions(server, source)
         _create_owner_roles(server, details.roles)

@@ -141,7 +141,8 @@ def run_agent(host: AgentHost, route: Route, task: AgentTask, result: type[R]) -
 def _bundle() -> bytes:
     """Return the agent's modules as a zip file, in packages that are otherwise empty."""
     package = Path(agent.__file__).parent
-    root, buffer = package.parents[len(agent.__name__.split(".")) - 1], io.BytesIO()
+    root = package.parents[len(agent.__name__.split(".")) - 1]
+    buffer = io.BytesIO()
     modules = [file.relative_to(root) for file in (*package.glob("*.py"), Path(guard.__file__))]
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as bundle:
         for module in modules:
@@ -153,8 +154,13 @@ def _bundle() -> bytes:
 
 class _Session:
     def __init__(self, host: str, running: AgentProcess, route: Route, task: AgentTask) -> None:
-        self._host, self._running, self._route, self._task = host, running, route, task
-        self._lock, self._total, self._has_started = threading.Lock(), task.total, False
+        self._host = host
+        self._running = running
+        self._route = route
+        self._task = task
+        self._lock = threading.Lock()
+        self._total = task.total
+        self._has_started = False
 
     def serve(self, request: Message) -> object:
         with suppress(errors.SourceFailed):  # the exit status gives the reason

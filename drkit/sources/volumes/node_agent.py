@@ -25,7 +25,8 @@ from drkit.vault.borg import BorgVault
 R = TypeVar("R", bound=Value)
 NODE_CACHE = "/var/cache/drkit"
 INSTALL_HINT = "on that node: apt-get install borgbackup; or set volume_image in drkit.yaml"
-_PROBE_SECONDS, _INSTALL_SECONDS = 60.0, 900.0
+_PROBE_SECONDS = 60.0
+_INSTALL_SECONDS = 900.0
 
 # A standalone binary of Borg has no interpreter that the agent could use.
 _PYTHON_OF_BORG = f"""
@@ -96,7 +97,8 @@ class NodeAgent:
             yield host or self._over_ssh()
 
     def _start_job(self, stack: ExitStack) -> AgentHost | None:
-        name, path = self.directory.node.name, self.directory.path
+        name = self.directory.node.name
+        path = self.directory.path
         mounts = volume_job.VolumeMounts(node=name, volume=path, cache=self._cache, writable=self.writable)
         try:
             job = stack.enter_context(volume_job.start_job(self.api, self.config, mounts))
@@ -109,7 +111,8 @@ class NodeAgent:
         )
 
     def _over_ssh(self) -> AgentHost:
-        node, path = self.directory.node, self.directory.path
+        node = self.directory.node
+        path = self.directory.path
         is_local = isinstance(node, LocalNode)
         if self.is_new_node and not is_local:
             install_borg(node)

@@ -29,11 +29,14 @@ class OldVolumes:
     """
 
     def __init__(self, draft: PlanDraft) -> None:
-        self._draft, self._request, self._target = draft, draft.request, draft.target
+        self._draft = draft
+        self._request = draft.request
+        self._target = draft.target
         self.reused: dict[Ref, NetworkVolume] = {}
         self.replaced: dict[Ref, NetworkVolume] = {}
         for entry in draft.topology.get("volumes", ()) if draft.mode.is_rebuild else ():
-            volume, claim = NetworkVolume(**entry), Ref.parse(entry["claim"])
+            volume = NetworkVolume(**entry)
+            claim = Ref.parse(entry["claim"])
             (self.reused if self._should_reuse(claim, volume) else self.replaced)[claim] = volume
 
     def has_no_replacement(self, claim: Ref) -> bool:
@@ -61,7 +64,8 @@ class OldVolumes:
         return factory.list_hetzner_volumes(self._draft.config, self._request.target)
 
     def _can_reattach(self, volume: NetworkVolume) -> bool:
-        label, required = f"Hetzner volume {volume.handle} of {volume.claim}", self._request.volumes == KEEP_EXISTING
+        label = f"Hetzner volume {volume.handle} of {volume.claim}"
+        required = self._request.volumes == KEEP_EXISTING
         if self._target.provider != HETZNER:
             if required:
                 return True

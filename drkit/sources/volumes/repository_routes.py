@@ -40,7 +40,8 @@ class Route:
     @contextmanager
     def open(self) -> Iterator[RepositoryAccess]:
         """Yield what the agent needs. The locks that a killed task has left in a local repository are removed."""
-        vault, settings = self.repository, self.repository.repository
+        vault = self.repository
+        settings = self.repository.repository
         environment = {**borg_command.SETTINGS, "BORG_REMOTE_PATH": settings.remote_path or "borg"}
         access = RepositoryAccess(
             url=settings.location, passphrase=vault.passphrase, environment=environment, lock_wait=settings.lock_wait
@@ -98,7 +99,8 @@ class DirectRoute(Route):
 
     def _complete(self, access: RepositoryAccess) -> RepositoryAccess:
         address = urlsplit(self.repository.repository.url)
-        host, port = address.hostname or "", address.port or host_keys.SSH_PORT
+        host = address.hostname or ""
+        port = address.port or host_keys.SSH_PORT
         trusted = host_keys.trusted_host_keys(host, port, self.repository.repository.ssh.known_hosts)
         known_hosts = "".join(f"{host_keys.known_hosts_name(host, port)} {key.kind} {key.key}\n" for key in trusted)
         public_key = f"{self._key.get_name()} {self._key.get_base64()}"
@@ -134,7 +136,8 @@ class RelayedRoute(Route):
 
     def disconnect(self) -> None:
         if connection := self._connection:
-            self._connection, self._server_log = None, connection.close()
+            self._connection = None
+            self._server_log = connection.close()
 
     def explain(self, status: int, log: str) -> DrkitError:
         self.disconnect()
@@ -146,7 +149,8 @@ class _RelayedConnection:
         import msgpack  # noqa: PLC0415 - only a relay needs it
 
         url = repository.repository.url
-        argv, self._path = [*BORG, "serve", "--append-only"], url
+        argv = [*BORG, "serve", "--append-only"]
+        self._path = url
         if url.startswith("ssh://"):
             address = urlsplit(url)
             login = f"{address.username}@{address.hostname}" if address.username else str(address.hostname)
@@ -155,10 +159,13 @@ class _RelayedConnection:
             self._path = address.path
         environment = process.clean_environment() | borg_command.SETTINGS | borg_locks.host_environment()
         self._server = process.spawn(argv, name="borg serve", env=environment, stdin=subprocess.PIPE)
-        stdin, stdout, stderr = self._server.stdin, self._server.stdout, self._server.stderr
+        stdin = self._server.stdin
+        stdout = self._server.stdout
+        stderr = self._server.stderr
         assert stdin and stdout and stderr  # noqa: S101, PT018 - opened by spawn
         widen_pipe(stdin.fileno())
-        self._requests, self._stderr = stdin, process.TailReader(stderr)
+        self._requests = stdin
+        self._stderr = process.TailReader(stderr)
         self._unpacker = msgpack.Unpacker(raw=True, max_buffer_size=_MAX_REQUEST_BYTES)
         self._packer = msgpack.Packer(use_bin_type=False)
         self._responses = threading.Thread(target=_relay_responses, args=(os.dup(stdout.fileno()), send), daemon=True)

@@ -28,7 +28,8 @@ from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.vault.points.descriptor import UncoveredVolume
 
-CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
+CLAIMS = "/api/v1/persistentvolumeclaims"
+VOLUMES = "/api/v1/persistentvolumes"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
 
 
@@ -154,7 +155,8 @@ def find_uncovered_volumes(
     result = []
     existing = set()
     for claim in claims:
-        spec, key = claim.get("spec") or {}, claim_key(claim)
+        spec = claim.get("spec") or {}
+        key = claim_key(claim)
         existing.add(key)
         label = fields.labels(claim).get(CLUSTER_LABEL)
         if (label and (covered is None or Ref(key.namespace, label) in covered)) or not spec.get("volumeName"):
@@ -369,7 +371,8 @@ class ClaimAccess:
         unreachable = None
         for pod in pods:
             node = self._node(pod["spec"]["nodeName"])
-            uid, volume = re.escape(pod["metadata"]["uid"]), re.escape(claim["spec"]["volumeName"])
+            uid = re.escape(pod["metadata"]["uid"])
+            volume = re.escape(claim["spec"]["volumeName"])
             pattern = re.compile(rf"/pods/{uid}/volumes/kubernetes\.io~(csi/{volume}/mount|(?!csi/)[^/]+/{volume})\Z")
             try:
                 table = _mount_table(node)

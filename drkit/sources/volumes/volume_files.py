@@ -240,7 +240,8 @@ def open_repository(vault: Vault, source: SourceEntry) -> Iterator[BorgVault]:
     """Yield the repository of a volume's backup. If it fails, the caller can try the copy in another vault."""
     with attribute_errors_to(source):
         try:
-            archive, reader = linked_archive(source), cast("BorgVault | CopiedVault", vault)
+            archive = linked_archive(source)
+            reader = cast("BorgVault | CopiedVault", vault)
             yield (
                 reader.repository_of(archive) if isinstance(reader, CopiedVault) else reader.linked(archive.repository)
             )

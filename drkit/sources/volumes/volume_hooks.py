@@ -74,8 +74,10 @@ def _choose_container(pods: list[Object], claim: Ref, name: str | None) -> tuple
 
 class _HookSession:
     def __init__(self, running: PodProcess, pod: str) -> None:
-        self._running, self._pod = running, pod
-        self._output, self._has_ended = b"", False
+        self._running = running
+        self._pod = pod
+        self._output = b""
+        self._has_ended = False
 
     def require_success(self, hook: str, seconds: float) -> None:
         poll(lambda: self._status(hook) or self._has_ended, seconds=seconds, interval=0.05)
@@ -91,6 +93,7 @@ class _HookSession:
     def _status(self, hook: str) -> str:
         if select.select([self._running], [], [], 0)[0]:
             block = os.read(self._running.fileno(), 100)
-            self._output, self._has_ended = (self._output + block)[-100:], not block
+            self._output = (self._output + block)[-100:]
+            self._has_ended = not block
         reports = (line.partition(" ") for line in self._output.decode(errors="replace").split("\n")[:-1])
         return next((status for name, _, status in reports if name == hook and status.isdecimal()), "")

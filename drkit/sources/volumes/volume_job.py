@@ -21,7 +21,8 @@ from drkit.common.config.model import Config
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.waiting import NotReady, wait_for
 
-VOLUME_PATH, CACHE_PATH = "/volume", "/cache"
+VOLUME_PATH = "/volume"
+CACHE_PATH = "/cache"
 _CONTAINER = "agent"
 _START_SECONDS = 300.0
 _AGENTS = "/tmp/agents"  # noqa: S108 - in the container
@@ -84,8 +85,10 @@ def start_job(api: KubeClient, config: Config, mounts: VolumeMounts) -> Iterator
     Raises:
         JobNotStarted: with the reason that Kubernetes gives.
     """
-    job, namespace = build_job(config, mounts), config.volume_job_namespace
-    name, jobs = fields.name(job), f"/apis/batch/v1/namespaces/{namespace}/jobs"
+    job = build_job(config, mounts)
+    namespace = config.volume_job_namespace
+    name = fields.name(job)
+    jobs = f"/apis/batch/v1/namespaces/{namespace}/jobs"
     try:
         _create(api, config, jobs, job)
         with watchdog.own_deadline():
@@ -114,7 +117,8 @@ def _create(api: KubeClient, config: Config, jobs: str, job: Object) -> None:
             return
         if error.status != HTTPStatus.NOT_FOUND:
             raise
-        name, labels = config.volume_job_namespace, {"pod-security.kubernetes.io/enforce": "privileged"}
+        name = config.volume_job_namespace
+        labels = {"pod-security.kubernetes.io/enforce": "privileged"}
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
         api.apply(f"/api/v1/namespaces/{name}", namespace, dry_run=False)
         api.create(jobs, job)

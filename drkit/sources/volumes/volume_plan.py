@@ -84,7 +84,8 @@ def _plan_old_volumes(draft: PlanDraft, old: OldVolumes) -> None:
 
 
 def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolumes) -> None:
-    survivor, request = old.reused.get(claim), draft.request
+    survivor = old.reused.get(claim)
+    request = draft.request
     if survivor and survivor.driver == HETZNER_DRIVER:
         draft.warn(f"{source.name} is not loaded: Hetzner volume {survivor.handle} has newer data; {USE_BACKUP_HINT}")
         return

@@ -88,9 +88,11 @@ class ClaimSource(LinkedSource):
         storage_class = fields.text(access.read()[0], "spec", "storageClassName")
         record = record_path(call.repository, slug(call.config.cluster.name), "volume")
         last_backup = StateFile[LastBackup | None](record, LastBackup, default=None)
-        previous, warnings = last_backup.read(), list[str]()
+        previous = last_backup.read()
+        warnings = list[str]()
         with call.wait_for_turn(access.node_name()), access.open() as directory:
-            place, disk = f"{directory.node.name}:{directory.path}", require_disk(directory)
+            place = f"{directory.node.name}:{directory.path}"
+            disk = require_disk(directory)
             if previous and previous.place == place and len(disk) < len(previous.disk):
                 warnings.append(f"the disk that had its files is no longer mounted at {previous.disk}")
             stored = self._store(call, directory, previous, warnings.append)

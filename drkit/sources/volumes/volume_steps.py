@@ -70,7 +70,8 @@ class _ClaimStep(Step):
     @contextmanager
     def open_claim(self, call: StepCall) -> Iterator[VolumeDirectory]:
         """Yield the claim's directory, after provisioning and mounting its volume if necessary."""
-        api, machines = admin_api(call), call.context.shared(TargetMachines)
+        api = admin_api(call)
+        machines = call.context.shared(TargetMachines)
         old_node = VolumeDetails.of(call.source).node
         with ExitStack() as stack:
             preferred = choose_node(inventory.list_nodes(api), machines.successors().get(old_node, old_node))
@@ -87,7 +88,8 @@ class _ClaimStep(Step):
         self, call: StepCall, directory: VolumeDirectory, function: str, result: type[R], **arguments: object
     ) -> R:
         """Run a task of the agent on the step's archive."""
-        source, context = call.source, call.context
+        source = call.source
+        context = call.context
         task = AgentTask(
             function=function,
             arguments={**archive_arguments(source), **arguments},
@@ -128,7 +130,9 @@ class LoadVolume(_ClaimStep):
         return "mount the old volume; unpack the backup only if it is empty" if self.survived else self.title
 
     def run(self, call: StepCall) -> StepResult:
-        api, path, restore_id = admin_api(call), claim_path(self.claim), call.context.restore_id
+        api = admin_api(call)
+        path = claim_path(self.claim)
+        restore_id = call.context.restore_id
         with self.open_claim(call) as directory:
             was_interrupted = fields.text(api.get(path), "metadata", "annotations", LOADING_ANNOTATION) == restore_id
             if not was_interrupted and _has_files(directory):
@@ -165,7 +169,8 @@ class MergeFiles(_ClaimStep):
         return f"restore {', '.join(self.paths) or 'all files'} into the volume; read them back"
 
     def list_changes(self, context: RestoreContext) -> Iterator[PlannedChange]:
-        (namespace, name), files = self.claim, ", ".join(self.paths) or "all files"
+        (namespace, name) = self.claim
+        files = ", ".join(self.paths) or "all files"
         live = context.shared(LiveObjects)
         claim = live.get(namespace, claim_path(self.claim))
         is_deleted = claim is None or bool(fields.at(claim, "metadata", "deletionTimestamp"))

@@ -44,7 +44,8 @@ from drkit.common.text_format import printable, shorten
 _COMPLIANCE = "COMPLIANCE"
 """The mode of a lock that no account can lift."""
 _BLOCK = 256 * 1024
-_CONNECT_SECONDS, _READ_SECONDS = 10, 60
+_CONNECT_SECONDS = 10
+_READ_SECONDS = 60
 _SILENT_SECONDS = 7.0
 """How long a server that has never answered is retried. A restore lists the copies even if its vault is healthy."""
 _TRANSIENT_CODE = re.compile(
@@ -75,7 +76,8 @@ class LockedBucket:
     """The objects under one prefix. Every method raises a ``DrkitError`` on failure."""
 
     def __init__(self, name: str, settings: CopyConfig) -> None:
-        self._name, self._settings = name, settings
+        self._name = name
+        self._settings = settings
         self.label = f"copy {name} ({settings.url})"
         address = urlsplit(settings.url)
         self._endpoint = f"{address.scheme}://{address.netloc}"

@@ -39,10 +39,12 @@ def download_repository(
         PreflightFailed: this machine has too little space.
         DrkitError: the copy cannot be read.
     """
-    parent, name = (staging or state.cache_dir()) / "drkit-downloads", listing[0].sha256[:32]
+    parent = (staging or state.cache_dir()) / "drkit-downloads"
+    name = listing[0].sha256[:32]
     with _one_at_a_time, state.exclusive_lock(name, "downloading a volume", 0, _busy, lambda _: None):
         if name not in _downloaded:
-            files, label = copy.repository_files(listing), listing[0].key.rpartition("/")[2].partition(".")[0]
+            files = copy.repository_files(listing)
+            label = listing[0].key.rpartition("/")[2].partition(".")[0]
             passphrase = register_secret(b"".join(copy.read_file(files.pop(PASSPHRASE_FILE))).decode())
             directory = _until_exit.enter_context(state.workspace(parent))
             with reporter.task(f"downloading {label} from copy {copy.name}") as task:
@@ -65,7 +67,8 @@ def _download_missing(copy: StoredCopy, files: dict[str, Pieces], directory: Pat
         raise VerificationFailed(f"copy {copy.name} has a repository with an unsafe path")
     directory.mkdir(exist_ok=True)
     sizes = {path: sum(piece.size for piece in files[path]) for path in files if not (directory / path).exists()}
-    done, total = 0, sum(sizes.values())
+    done = 0
+    total = sum(sizes.values())
     if total > (free := shutil.disk_usage(directory).free):
         raise PreflightFailed(
             f"a volume needs {format_size(total)} in {directory.parent}, which has {format_size(free)} free",

@@ -91,8 +91,11 @@ class CopiedVault:
     def __init__(
         self, vault: BorgVault, contents: CopyContents, config: Config, *, fall_back: bool, pruned: Collection[str] = ()
     ) -> None:
-        self._vault, self._contents, self._config = vault, contents, config
-        self._fall_back, self._pruned = fall_back, pruned
+        self._vault = vault
+        self._contents = contents
+        self._config = config
+        self._fall_back = fall_back
+        self._pruned = pruned
         self._copied = contents.archives.get(vault.name, {})
         self._in_vault: dict[str, str] = {}
         self._has_warned = False
@@ -180,14 +183,16 @@ class CopiedVault:
         ]
         if self._is_in_vault(name):
             places.insert(0, partial(self._read_vault, name, path))
-        errors, delivered = list[DrkitError](), 0
+        errors = list[DrkitError]()
+        delivered = 0
         for read in places:
             position = 0
             try:
                 for block in read():
                     position += len(block)
                     if position > delivered:
-                        rest, delivered = block[delivered - position :], position
+                        rest = block[delivered - position :]
+                        delivered = position
                         yield rest
             except DrkitError as error:
                 if process.is_stopping():
@@ -216,7 +221,8 @@ class CopiedVault:
 
     def repository_of(self, archive: LinkedArchive) -> BorgVault:
         """Return a repository with a linked archive: the vault's own, or else one that is downloaded from a copy."""
-        own, places = self._vault.linked(archive.repository), self._contents.linked.get(archive.archive_id, [])
+        own = self._vault.linked(archive.repository)
+        places = self._contents.linked.get(archive.archive_id, [])
         if self._fall_back and not (places and (self.error or _has_lost(own, archive))):
             return own
         error: DrkitError = NoSuchPoint(f"no copy has the volume's archive {archive.archive}")
@@ -248,7 +254,8 @@ def _newest(names: Iterable[str]) -> str:
 
 class _BlockReader:
     def __init__(self, blocks: Iterator[bytes]) -> None:
-        self._blocks, self._rest = blocks, memoryview(b"")
+        self._blocks = blocks
+        self._rest = memoryview(b"")
 
     def read(self, size: int) -> bytes:
         rest = self._rest or memoryview(next(self._blocks, b""))

@@ -42,11 +42,13 @@ class CopyUpload:
     """
 
     def __init__(self, copy: StoredCopy, subject: str, recipients: Sequence[AgeRecipient], now: datetime) -> None:
-        self._copy, self._recipients = copy, [copy.age_keys[0].to_public(), *recipients]
+        self._copy = copy
+        self._recipients = [copy.age_keys[0].to_public(), *recipients]
         # Not redacted: a key or a version id may contain the text of a short secret.
         self._journal = Journal[_Uploaded](copy.directory / f"{subject}.upload", _Uploaded, redact=lambda entry: entry)
         self._journal.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        keep, earlier = timedelta(seconds=copy.settings.keep), []
+        keep = timedelta(seconds=copy.settings.keep)
+        earlier = []
         with suppress(OSError, ValueError):
             earlier = [entry for entry in self._journal.read() if entry.locked_until > now + keep / 2]
         self._finished = {(entry.piece.key, entry.piece.sha256): entry.piece for entry in earlier}

@@ -48,7 +48,8 @@ class StoredCopy:
     """An entry of ``copies``. It fetches secrets and connects only when it is used."""
 
     def __init__(self, name: str, config: Config) -> None:
-        self.name, self.settings = name, config.copies[name]
+        self.name = name
+        self.settings = config.copies[name]
         self.bucket = LockedBucket(name, self.settings)
         self.root = f"{slug(config.cluster.name)}/"
         self.identity = hashlib.sha256(f"{self.settings.url}/{self.root}".encode()).hexdigest()[:16]
@@ -121,7 +122,8 @@ class StoredCopy:
         return errors[0]
 
     def _read_index(self, item: ObjectVersion, verifier: Verifier, *, use_cache: bool) -> CopyIndex:
-        label, file = f"copy {self.name}: {printable(item.key)}", self._cache_file(item)
+        label = f"copy {self.name}: {printable(item.key)}"
+        file = self._cache_file(item)
         if item.size > PIECE_BYTES:
             raise VerificationFailed(f"{label} is too large for an index")
         cached = file.read() if use_cache else ""
@@ -167,7 +169,8 @@ class StoredCopy:
 
     def read(self, piece: Piece, *, decrypt: bool = True) -> bytes:
         """Return a piece's content, or raise ``VerificationFailed`` unless it is what the index signs."""
-        label, content = f"copy {self.name}: {piece.key}", self.bucket.get(piece.location)
+        label = f"copy {self.name}: {piece.key}"
+        content = self.bucket.get(piece.location)
         if decrypt:
             content = decode_piece(content, self.age_keys, label)
         if hashlib.sha256(content).hexdigest() != piece.sha256:

@@ -83,8 +83,10 @@ class ChecksumReader:
     """A reader that reports end of file only if the archive matches its descriptor."""
 
     def __init__(self, reader: VaultReader, source: SourceEntry) -> None:
-        self._reader, self._source = reader, source
-        self._count, self._digest = 0, hashlib.sha256()
+        self._reader = reader
+        self._source = source
+        self._count = 0
+        self._digest = hashlib.sha256()
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at end of file.

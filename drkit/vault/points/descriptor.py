@@ -283,7 +283,9 @@ def decode_descriptor(text: bytes, verifier: Verifier, expected_sha256: str) -> 
         raise VerificationFailed("a descriptor does not match its summary (SHA-256 differs)")
     try:
         document = json.loads(text)
-        body, key, signature = document["descriptor"], document["key"], document["signature"]
+        body = document["descriptor"]
+        key = document["key"]
+        signature = document["signature"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("a descriptor is malformed") from error
     verifier.check(canonical_json(body), key, signature, database_kinds=_database_kinds(body))

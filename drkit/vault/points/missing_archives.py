@@ -104,7 +104,8 @@ def merge_reported_archives(
     recorded: RecordedArchives, reports: Iterable[Mapping[str, Sequence[str]]]
 ) -> RecordedArchives:
     """Add the archives that descriptors report for the same vault. Local entries take precedence."""
-    archives, comments = dict(recorded.archives), dict(recorded.comments)
+    archives = dict(recorded.archives)
+    comments = dict(recorded.comments)
     for report in reports:
         for name, (archive_id, comment) in report.items():
             if archives.setdefault(name, archive_id) == archive_id:

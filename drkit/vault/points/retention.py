@@ -45,7 +45,8 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
-    saved, points = _recently_saved(points, vault), regular_points(points)
+    saved = _recently_saved(points, vault)
+    points = regular_points(points)
     reasons: dict[str, str] = {}
     for source_group in SOURCE_GROUPS:
         in_group = (point for point in points if _has_group(point, vault, source_group))
@@ -127,7 +128,8 @@ class _Candidate:
     """A point's id, time, and complete sources of one group in one vault."""
 
     def __init__(self, point: Point, vault: str, source_group: str) -> None:
-        self.id, self.created = point.id, point.created
+        self.id = point.id
+        self.created = point.created
         self.complete = {
             source.name for source in point.copies_in(vault) if source.ok and source.traits.group == source_group
         }

@@ -104,7 +104,8 @@ def _selection_warnings(
                 f"{choice.source.name} comes from {choice.point.id}: the newer {last.id} has no complete backup of it"
             )
     for choice in sorted(omitted, key=lambda choice: choice.source.name):
-        name, when = choice.source.name, format_timestamp(choice.point.created)
+        name = choice.source.name
+        when = format_timestamp(choice.point.created)
         warnings.append(
             f"{name} is skipped: it was removed after {when}; to restore it, select it by that name, or add --at {when}"
         )
@@ -247,7 +248,8 @@ def compare_source_names(
     unknown = frozenset(name for name in before or () if any(belongs_to(name, parent) for parent in failed))
     if before is None:
         return [], current
-    added, removed = sorted(current - frozenset(before)), sorted(frozenset(before) - current - unknown)
+    added = sorted(current - frozenset(before))
+    removed = sorted(frozenset(before) - current - unknown)
     warnings = [f"new since the last recovery point: {', '.join(added)}"] if added else []
     warnings += [f"removed since the last recovery point: {', '.join(removed)}"] if removed else []
     return warnings, current | unknown
@@ -255,7 +257,8 @@ def compare_source_names(
 
 def belongs_to(name: str, parent: str) -> bool:
     """Return whether a source is at or under ``parent``. ``globals/a/b`` belongs to ``database/a/b``."""
-    path, parent_path = name.partition("/")[2], parent.partition("/")[2]
+    path = name.partition("/")[2]
+    parent_path = parent.partition("/")[2]
     return name == parent or not parent_path or path == parent_path or path.startswith(f"{parent_path}/")
 
 

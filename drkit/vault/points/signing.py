@@ -192,7 +192,9 @@ def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[st
         marker, packed, signature = comment.split(".")
         body = base64.urlsafe_b64decode(packed)
         document = json.loads(body)
-        key, signed_kind, record = document["key"], document["kind"], dict(document["record"])
+        key = document["key"]
+        signed_kind = document["kind"]
+        record = dict(document["record"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise VerificationFailed("the signed record is malformed") from error
     verifier.check(body, key, signature, database_kinds=set() if kind == "wal" else None)

@@ -104,12 +104,14 @@ class ListItems(ConsoleRequest[ItemList]):
 
     def answer(self, call: ConsoleCall) -> ItemList:
         site = call.site()
-        catalog, rows = site.read_catalog(), slice(self.page * PAGE_SIZE, (self.page + 1) * PAGE_SIZE)
+        catalog = site.read_catalog()
+        rows = slice(self.page * PAGE_SIZE, (self.page + 1) * PAGE_SIZE)
         if not self.source:
             sources = sorted(map(_describe_source, list_backups(catalog, self.point)), key=lambda source: source.name)
             return ItemList(sources=tuple(sources[rows]), total=len(sources))
         backup = find_backup(catalog, self.point, self.source)
-        kind, name = kind_of(backup.source), backup.source.name
+        kind = kind_of(backup.source)
+        name = backup.source.name
         items = list_folder(name, _read_summaries(site, backup, call.reporter), self.folder, is_tree=kind.reads_to_list)
         return ItemList(
             source=_describe_source(backup),
@@ -187,7 +189,8 @@ def has_tables(source: SourceEntry) -> bool:
 def list_folder(source: str, summaries: Mapping[str, str], folder: str, *, is_tree: bool) -> list[BrowsedItem]:
     """Return the subfolders of a folder, and then its items, given the summary of each item by its full name."""
     folders: Counter[str] = Counter()
-    items, start = [], len(source) + 1 + len(folder)
+    items = []
+    start = len(source) + 1 + len(folder)
     for name in sorted(name for name in summaries if name.startswith(folder, len(source) + 1)):
         label, slash, _ = name[start:].partition("/") if is_tree else (name[start:], "", "")
         if slash:
@@ -215,7 +218,8 @@ def _read_summaries(site: Site, backup: SelectedSource, reporter: Reporter) -> M
 
 
 def _describe_source(backup: SelectedSource) -> BrowsedSource:
-    source, is_stored = backup.source, backup.source in backup.point.stored_sources
+    source = backup.source
+    is_stored = backup.source in backup.point.stored_sources
     status = f"{source.status}: {source.error}" if source.error else source.status
     return BrowsedSource(
         name=source.name,

@@ -17,7 +17,8 @@ from drkit.drill.report.verdict_text import series_label
 from drkit.drill.verdict import Verdict
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
-_RUNS_OF_ALL, _RUNS_OF_ONE = 30, 90
+_RUNS_OF_ALL = 30
+_RUNS_OF_ONE = 90
 
 
 class ScenarioTrend(Value):
@@ -47,7 +48,8 @@ class ListDrills(ConsoleRequest[DrillList]):
         runs: dict[str, list[str]] = defaultdict(list)
         for run in history.list_runs():
             runs[run.partition("-")[2]].append(run)
-        baseline, scenarios = baseline_file(cluster).read(), []
+        baseline = baseline_file(cluster).read()
+        scenarios = []
         for scenario in sorted(runs.keys() & {self.scenario} if self.scenario else runs):
             verdicts = [*islice(read_runs(cluster, runs[scenario]), _RUNS_OF_ONE if self.scenario else _RUNS_OF_ALL)]
             scenarios += [_describe_trend(verdicts, baseline, all_probes=bool(self.scenario))] if verdicts else []

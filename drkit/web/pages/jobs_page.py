@@ -59,7 +59,8 @@ class ShowJobLog(ConsoleRequest[JobRuns]):
     def answer(self, call: ConsoleCall) -> JobRuns:
         config = call.config()
         name = require_job(config, call.file, self.job).name
-        is_active, logs = _is_active(config, name), JobLogs(config.cluster.name, name)
+        is_active = _is_active(config, name)
+        logs = JobLogs(config.cluster.name, name)
         runs = tuple(logs.list_runs())
         shown = next((logs.with_lines(log) for log in runs if self.run in {"", log.run}), None)
         if self.run and shown is None:

@@ -18,7 +18,10 @@ from drkit.steps.target_lock import running_restores
 from drkit.vault.points.archive_names import point_time
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
-RUNNING, FINISHED, UNFINISHED, REMOVED = "running", "finished", "not finished", "removed"
+RUNNING = "running"
+FINISHED = "finished"
+UNFINISHED = "not finished"
+REMOVED = "removed"
 WAITING = "waiting"
 _MAX_LISTED = 30
 
@@ -78,7 +81,8 @@ class ShowRestore(ConsoleRequest[RestoreProgress]):
         listed = next(list_restores(call.config(), paths), None)  # first: a restore that has ended has its report
         if listed is None or not (history := read_history(paths[0])).entries_of(AttemptEntry):
             raise NoSuchPoint(f"no restore {self.restore} to {self.target} was started on this machine")
-        report, progress = build_report(history.plan, history), RestoreProgress(**dict(listed))
+        report = build_report(history.plan, history)
+        progress = RestoreProgress(**dict(listed))
         if listed.state == RUNNING:
             return progress.replace(steps=tuple(_list_steps(history, report)))
         # The saved report also has the adoption. It is missing or outdated if the restore was killed.
@@ -109,7 +113,8 @@ def _running_journal(target: str) -> Iterator[Path]:
 
 
 def _list_steps(history: RestoreHistory, report: RestoreReport) -> Iterator[StepProgress]:
-    durations, statuses = {step.id: step.seconds for step in report.steps}, history.steps
+    durations = {step.id: step.seconds for step in report.steps}
+    statuses = history.steps
     for step in history.plan.steps:
         status = statuses.get(step.id)
         state = WAITING if status is None else RUNNING if status is RunStatus.STARTED else status

@@ -88,7 +88,8 @@ class ShowTimeLine(ConsoleRequest[TimeLine]):
     days: int = Field(default=7, ge=1, le=366)
 
     def answer(self, call: ConsoleCall) -> TimeLine:
-        site, end = call.site(), SystemClock().now()
+        site = call.site()
+        end = SystemClock().now()
         start = end - timedelta(days=self.days)
         events = [event for point in site.read_catalog().points for event in _point_events(point)]
         events += [*_drill_events(site.config, start), *_restore_events(site.config)]

@@ -34,7 +34,8 @@ def main(settings: dict[str, Any]) -> None:
 
 
 def _listen(web: dict[str, Any]) -> socket.socket:
-    address, port = (web.get("proxy") or {}).get("listen") or "127.0.0.1", web["port"]
+    address = (web.get("proxy") or {}).get("listen") or "127.0.0.1"
+    port = web["port"]
     is_ipv6 = ":" in address
     try:
         return socket.create_server(

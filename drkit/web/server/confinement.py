@@ -28,7 +28,8 @@ def confine(directory: ConsoleDirectory, *, has_own_container: bool) -> None:
     Raises:
         OSError: the kernel has no Landlock, or libseccomp is missing.
     """
-    allowed, denied = allow_list(connect=False), SeccompFilter(ALLOW)
+    allowed = allow_list(connect=False)
+    denied = SeccompFilter(ALLOW)
     for call in _DENIED_SYSCALLS.split():
         denied.add(ERRNO | errno.EPERM, call)
     # Not sys.path: in a checkout it has the repository, where the user may keep drkit.yaml and its keys.

@@ -35,12 +35,11 @@ _LOGIN_HINT = "Run drkit web again: it prints a new link. Each link works once."
 
 def create_app(settings: ServerSettings) -> flask.Flask:
     """Return the application. The login is checked before routing, so no route can be without it."""
-    directory, proxy = ConsoleDirectory(settings.directory), settings.web.proxy
-    app, sessions, mailbox = (
-        flask.Flask(__name__, static_folder=None),
-        login.Sessions(directory, settings.started),
-        Mailbox(directory),
-    )
+    directory = ConsoleDirectory(settings.directory)
+    proxy = settings.web.proxy
+    app = flask.Flask(__name__, static_folder=None)
+    sessions = login.Sessions(directory, settings.started)
+    mailbox = Mailbox(directory)
 
     @app.before_request
     def admit() -> Response | None:

@@ -38,7 +38,8 @@ class Sessions:
     """The sessions of one web process. They end with it, and so do the tokens from before ``started`` (Unix time)."""
 
     def __init__(self, directory: ConsoleDirectory, started: float) -> None:
-        self._tokens, self._lock = _tokens(directory), threading.Lock()
+        self._tokens = _tokens(directory)
+        self._lock = threading.Lock()
         self._used = {path.name for path in self._tokens.glob("*") if _issued(path) < started}
         self._expiries: dict[str, float] = {}
 

@@ -24,8 +24,10 @@ class PageView:
     """The rendering of one request. ``zone`` is the name that the browser has reported."""
 
     def __init__(self, mailbox: Mailbox, cluster: str, zone: str) -> None:
-        self.mailbox, self.zone = mailbox, _load_zone(zone)
-        self._cluster, self._zone_name = cluster, zone
+        self.mailbox = mailbox
+        self.zone = _load_zone(zone)
+        self._cluster = cluster
+        self._zone_name = zone
         self._answers: list[tuple[str, Answer[Any]]] = []
 
     def ask(self, request: ConsoleRequest[R]) -> R | None:
@@ -42,7 +44,8 @@ class PageView:
 
     def frame(self, section: str, *, problem: Finding | None = None, is_live: bool = False) -> PageFrame:
         """Return the frame for the answers so far. A live page requests itself again every second."""
-        answers, now = [answer for _, answer in self._answers], datetime.now(UTC)
+        answers = [answer for _, answer in self._answers]
+        now = datetime.now(UTC)
         waiting = [(activity, answer) for activity, answer in self._answers if answer.waiting_seconds is not None]
         activities = (
             activity or "Reading the records"

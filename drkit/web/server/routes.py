@@ -52,7 +52,8 @@ def _time_line() -> str:
 @routes.get("/browse")
 def _browse() -> str:
     request = _from_arguments(ListItems)
-    listing, points = _view().ask(request), _view().ask(ListPoints())
+    listing = _view().ask(request)
+    points = _view().ask(ListPoints())
     return _view().render("Browse", "browse", request=request, listing=listing, points=points, page_size=PAGE_SIZE)
 
 
@@ -80,13 +81,15 @@ def _diff() -> str:
 @routes.get("/restore")
 def _restore() -> str:
     form = _restore_form()
-    choices, restores = _view().ask(ListChoices(source=form["name"].partition(":")[0])), _view().ask(ListRestores())
+    choices = _view().ask(ListChoices(source=form["name"].partition(":")[0]))
+    restores = _view().ask(ListRestores())
     return _view().render("Restore", "restore", form=form, choices=choices, restores=restores)
 
 
 @routes.get("/restore/plan")
 def _plan() -> str | Response:
-    form, view = _restore_form(), _view()
+    form = _restore_form()
+    view = _view()
     try:
         at = parse_user_time(form["at"], datetime.now(UTC), view.zone) if form["at"] else None
     except ValueError as error:

@@ -32,7 +32,8 @@ def prepare_server(listener: socket.socket, document: Mapping[str, object]) -> w
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each page would wait 40 ms for an ACK
     confine(ConsoleDirectory(settings.directory), has_own_container=settings.has_own_container)
     server = _Server(listener.getsockname()[:2], create_app(settings), numthreads=_THREADS, server_name="drkit")
-    server.listener, server.request_queue_size = listener, socket.SOMAXCONN
+    server.listener = listener
+    server.request_queue_size = socket.SOMAXCONN
     server.max_request_header_size = server.max_request_body_size = _MAX_REQUEST_BYTES
     server.prepare()
     return server

@@ -56,7 +56,10 @@ class AcceptanceRun:
 
     def __init__(self, parts: Components, order: ServerOrder, directory: Path, reporter: Reporter) -> None:
         self.stages: list[Stage] = []
-        self._parts, self._order, self._directory, self._reporter = parts, order, directory, reporter
+        self._parts = parts
+        self._order = order
+        self._directory = directory
+        self._reporter = reporter
         self._project = AcceptanceProject(register_secret(parts.token), parts.endpoint, reporter)
         self._ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
         self._log: deque[str] = deque(maxlen=_LOG_LINES)
@@ -128,7 +131,8 @@ class AcceptanceRun:
 
     def _write_config(self, cluster: BuiltCluster) -> None:
         state.write_durably(self._directory / "passphrase", register_secret(token_hex(16)))
-        token, passphrase = {"env": "HCLOUD_TOKEN"}, {"file": "passphrase"}
+        token = {"env": "HCLOUD_TOKEN"}
+        passphrase = {"file": "passphrase"}
         config = {
             "cluster": {
                 "name": RUN,

@@ -102,7 +102,8 @@ def released_components(token: str) -> Components:
 @contextmanager
 def lab_components(reporter: Reporter) -> Iterator[Components]:
     """Serve an empty project whose servers are the containers of a temporary lab, with the lab's stand-ins."""
-    engine, spec = docker_engine.connect(), LabSpec(f"acceptance-{secrets.token_hex(2)}", servers=1, agents=0)
+    engine = docker_engine.connect()
+    spec = LabSpec(f"acceptance-{secrets.token_hex(2)}", servers=1, agents=0)
     try:
         lab = lifecycle.up(engine, spec, reporter)
         for node in lab.nodes:

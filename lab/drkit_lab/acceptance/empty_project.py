@@ -29,7 +29,8 @@ RUN = "acceptance"
 _SERVER_LABEL = "drkit.acceptance"
 """Marks the run's servers. Their replacements inherit it, because it does not start with ``drkit-``."""
 NODES = {"k3s-mgr": SERVER, "k3s-w1": AGENT, "k3s-w2": AGENT}
-_BALANCER_TYPE, _IMAGE = "lb11", "debian-13"
+_BALANCER_TYPE = "lb11"
+_IMAGE = "debian-13"
 _BILLED_HOURS = 2
 """A run takes less than an hour. Hetzner bills started hours, and a failure may take longer."""
 
@@ -81,7 +82,8 @@ class AcceptanceProject:
     def plan(self, order: ServerOrder, public_key: str) -> DesiredResources:
         """Return the reference cluster's resources, with a firewall that admits only SSH."""
         zone = server_types.fetch_catalog(self._api).zones[order.location]
-        firewall, labels = firewall_rules.own_firewall(RUN, ["22/tcp"]), {_SERVER_LABEL: "true"}
+        firewall = firewall_rules.own_firewall(RUN, ["22/tcp"])
+        labels = {_SERVER_LABEL: "true"}
         servers = tuple(
             DesiredServer(name, name, role, order.server_type, _IMAGE, order.location, labels, (firewall.name,))
             for name, role in NODES.items()

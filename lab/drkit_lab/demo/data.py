@@ -120,5 +120,6 @@ def _measure(postgres: LabPostgres, databases: Iterable[str]) -> tuple[int, int]
                           (select oid from pg_namespace where nspname ~ '^pg_' or nspname = 'information_schema')"""
             ).fetchone()
         assert totals is not None  # noqa: S101 - an aggregate has one row
-        rows, size = rows + int(totals[0]), size + int(totals[1])
+        rows = rows + int(totals[0])
+        size = size + int(totals[1])
     return rows, size

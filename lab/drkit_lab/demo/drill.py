@@ -30,7 +30,8 @@ def run(demo: ClusterDemo) -> None:
         if not promoted or ledger["lost"] or not ledger["acknowledged"]:
             raise StepFailed(f"expected a promotion and acknowledged writes without loss: {promoted}, {ledger}")
         longest = max(series["longest"] for series in verdict["series"])
-        written, first = ledger["acknowledged"], promoted[0]
+        written = ledger["acknowledged"]
+        first = promoted[0]
         step.result = (
             f"{first['subject']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
             f"none of {written} acknowledged writes lost"

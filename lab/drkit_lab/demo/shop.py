@@ -31,7 +31,8 @@ class ShopDemo(Demo[LocalSite]):
 
 def set_up(demo: ShopDemo) -> None:
     """Create the databases and the configuration."""
-    site, terminal = demo.site, demo.terminal
+    site = demo.site
+    terminal = demo.terminal
     with demo.step("Set up a shop database and a vault over SSH") as step:
         demo.shop = data.build(site.postgres)
         extensions = ", ".join(demo.shop.extensions) or "none (contrib is not installed here)"

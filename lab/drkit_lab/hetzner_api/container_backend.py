@@ -42,7 +42,8 @@ RESOURCE_ID_LABEL = f"{LABEL}.hcloud"
 _CLOUD_CONFIG = "#cloud-config\n"
 _START_SECONDS = 30.0
 
-NETWORK_ZONE, BALANCER_TYPE = "eu-central", "lb11"
+NETWORK_ZONE = "eu-central"
+BALANCER_TYPE = "lb11"
 _IMPORT_SECONDS = 60.0
 
 
@@ -57,7 +58,10 @@ class ContainerBackend:
     """
 
     def __init__(self, engine: DockerClient, lab: LabTopology, reporter: Reporter, images: Path | None = None) -> None:
-        self._engine, self._lab, self._reporter, self._images = engine, lab, reporter, images
+        self._engine = engine
+        self._lab = lab
+        self._reporter = reporter
+        self._images = images
         self._backend_id = secrets.token_hex(4)
         self._names: dict[int, str] = {}
         """The container name of each server and load balancer, by resource ID."""
@@ -205,7 +209,8 @@ def parse_host_key(user_data: str) -> tuple[str, str] | None:
         return None
     try:
         keys = (YAML(typ="safe").load(user_data) or {}).get("ssh_keys") or {}
-        private, public = keys.get("ed25519_private"), keys.get("ed25519_public")
+        private = keys.get("ed25519_private")
+        public = keys.get("ed25519_public")
     except (YAMLError, AttributeError) as error:
         raise DrkitError(f"the user data is not valid cloud-config: {type(error).__name__}") from None
     return (str(private), str(public)) if private and public else None

@@ -14,7 +14,10 @@ class ErrorResponse(Exception):
 
     def __init__(self, status: int, code: str, message: str, details: Any = None) -> None:
         super().__init__(message)
-        self.status, self.code, self.message, self.details = status, code, message, details
+        self.status = status
+        self.code = code
+        self.message = message
+        self.details = details
 
     def document(self) -> dict[str, Any]:
         """Return the response body."""

@@ -102,7 +102,8 @@ class _Handler(BaseHTTPRequestHandler):
             status, document = self._dispatch()
         except ErrorResponse as error:
             # An error without a code imitates a proxy, which sends no JSON body.
-            status, document = error.status, error.document() if error.code else None
+            status = error.status
+            document = error.document() if error.code else None
         except DropConnection:
             self.close_connection = True
             return

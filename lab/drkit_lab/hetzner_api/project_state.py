@@ -263,7 +263,8 @@ class SimulatedProject:
 
     @staticmethod
     def _fail(action: SimulatedAction, code: str, message: str) -> None:
-        action.status, action.error = "error", {"code": code, "message": message}
+        action.status = "error"
+        action.error = {"code": code, "message": message}
 
     def _sync_backend(self) -> None:
         if self.sync_paused:

@@ -15,9 +15,11 @@ from drkit_lab.hetzner_api.error_responses import ErrorResponse, invalid_input, 
 from drkit_lab.hetzner_api.project_state import SimulatedProject, is_target, validate_labels
 
 Document = dict[str, Any]
-_SUBNET_TYPE_SERVER_REMOVED, _VOLUME_SERVER_REMOVED = "2027-04-15", "2027-10-27"
+_SUBNET_TYPE_SERVER_REMOVED = "2027-04-15"
+_VOLUME_SERVER_REMOVED = "2027-10-27"
 _MIN_TTL = 60
-_MAX_RANGES_PER_RULE, _MAX_EFFECTIVE_RULES = 100, 500
+_MAX_RANGES_PER_RULE = 100
+_MAX_EFFECTIVE_RULES = 500
 ZONE_TTL = 3600
 
 
@@ -216,7 +218,8 @@ def get_rrset(project: SimulatedProject, zone: Document, name: str, kind: str) -
 
 def create_rrset(project: SimulatedProject, zone: Document, body: Document) -> Document:
     """Handle ``POST /zones/{id}/rrsets``."""
-    name, kind = str(body.get("name") or ""), str(body.get("type") or "")
+    name = str(body.get("name") or "")
+    kind = str(body.get("type") or "")
     if not name or name.endswith((".", zone["name"])) or name != name.lower():
         raise invalid_input("name", "must be in lower case, and not end with a dot or the zone")
     if f"{name}/{kind}" in project.rrsets[zone["id"]]:

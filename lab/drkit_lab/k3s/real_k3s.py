@@ -85,7 +85,8 @@ def write_node_files(k3s: CustomK3s, units: Path, root: Path) -> None:
 
 def write_support_files(units: Path, root: Path) -> None:
     """Write below ``root`` what a node needs around any real k3s: units, ``kubectl`` and containerd's settings."""
-    command, drop_in = root / BINARY, root / _CONTAINERD
+    command = root / BINARY
+    drop_in = root / _CONTAINERD
     for directory in (command.parent, drop_in.parent, root / IMAGES, root / SYSTEMD):
         directory.mkdir(parents=True, exist_ok=True)
     command.with_name("kubectl").symlink_to("k3s")

@@ -28,7 +28,9 @@ from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
 from drkit_lab.topology import ContainerRole, LabContainer, LabTopology
 
-CNPG, INGRESS, APP = "cnpg-stand-in", "ingress-stand-in", "docfast"
+CNPG = "cnpg-stand-in"
+INGRESS = "ingress-stand-in"
+APP = "docfast"
 
 _LAB = Path(__file__).parents[1]
 _SOURCES = {

@@ -55,7 +55,8 @@ class DocumentHandler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         """Store a document."""
-        size, key = int(self.headers.get("Content-Length", "0")), self.headers.get("Key", "")
+        size = int(self.headers.get("Content-Length", "0"))
+        key = self.headers.get("Key", "")
         if self.path != "/documents" or not key or size > _MAX_BODY_BYTES:
             self.close_connection = True
             self._send(400, "expected POST /documents with a Key header and at most 1 MiB\n")

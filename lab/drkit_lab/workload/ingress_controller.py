@@ -133,7 +133,8 @@ class IngressApiClient:
 
     def __init__(self) -> None:
         self._context = ssl.create_default_context(cafile=str(_ACCOUNT / "ca.crt"))
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+        host = os.environ["KUBERNETES_SERVICE_HOST"]
+        port = os.environ["KUBERNETES_SERVICE_PORT"]
         self._base = f"https://{host}:{port}"
 
     def get(self, path: str) -> dict[str, Any]:

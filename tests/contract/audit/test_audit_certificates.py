@@ -65,7 +65,8 @@ def tls_directory(tmp_path: Path) -> Path:
     directory = tmp_path / "server" / "tls"
     (directory / "etcd").mkdir(parents=True)
     root = Authority("root", in_days(100))
-    server, etcd = Authority("k3s-server-ca", in_days(3000), root), Authority("etcd-server-ca", in_days(3600))
+    server = Authority("k3s-server-ca", in_days(3000), root)
+    etcd = Authority("etcd-server-ca", in_days(3600))
     serving_secret = {"kind": "Secret", "data": {"tls.crt": base64.b64encode(server.sign("k3s", in_days(5))).decode()}}
     files = {
         # This CA is valid for years, but its root expires soon.

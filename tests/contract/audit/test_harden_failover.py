@@ -137,7 +137,8 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
 
 
 def test_changes_are_planned_applied_kept_and_undone(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, before = owner.cluster, owner.state()
+    cluster = owner.cluster
+    before = owner.state()
     plan = owner.run("harden", "--failover", "15s", "--plan", expect=23)
     assert plan.count("shortens: ") == plan.count("price: ") > 10
     assert "drills.allow" in owner.run("harden", "--failover", "15s", expect=16)
@@ -198,7 +199,8 @@ def test_failed_step_reverts_all_earlier_ones(owner: Owner, monkeypatch: pytest.
 
 @pytest.mark.hours
 def test_defaults_are_hardened_and_other_tools_keep_their_objects(owner: Owner) -> None:
-    api, pooler = owner.cluster.api, "/apis/postgresql.cnpg.io/v1/namespaces/postgres/poolers/main-db-pooler"
+    api = owner.cluster.api
+    pooler = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/poolers/main-db-pooler"
     container = {"name": "app", "image": "old", "ports": [{"containerPort": 8080}]}
     api.patch(APP, {"spec": {"template": {"spec": {"tolerations": None, "containers": [container]}}}})
     api.patch(pooler, {"spec": {"instances": 1, "template": None, "pgbouncer": {"parameters": None}}})
@@ -283,7 +285,8 @@ def test_drills_before_and_after_are_drawn_and_accepted(owner: Owner, tmp_path: 
 @pytest.mark.hours
 @pytest.mark.usefixtures("page")
 def test_night_needs_redundancy_and_skips_what_it_cannot_run(owner: Owner) -> None:
-    cluster, kubectl = owner.cluster, owner.cluster.plane.kubectl
+    cluster = owner.cluster
+    kubectl = owner.cluster.plane.kubectl
     spread = read_spread(ClusterView().read(cluster.api, HEALTH_VIEWS))
     kubectl("drain", AGENTS[0], "--pod-selector", "app=docfast")
     until(lambda: cluster.pod_nodes("docfast") == [AGENTS[1]] * 2, every=0.2)

@@ -42,7 +42,9 @@ DIGEST = "sha256:" + "0" * 64
 
 class Cluster:
     def __init__(self, api: MemoryApi, directory: Path) -> None:
-        self.api, self.directory, self.blobs = api, directory, ImageBlobs()
+        self.api = api
+        self.directory = directory
+        self.blobs = ImageBlobs()
         self.nodes: list[DirectoryNode] = []
         api.resources += [kind for kind in (PODS, NODES, *WORKLOADS) if kind not in api.resources]
 
@@ -158,7 +160,8 @@ def test_running_image_is_not_replaced_by_what_another_node_has_under_its_tag(cl
 
 
 def test_node_gets_no_index_from_an_archive_with_a_wrong_checksum(cluster: Cluster) -> None:
-    shop, vault = cluster.blobs.add_image(BASE), MemoryVault("cluster")
+    shop = cluster.blobs.add_image(BASE)
+    vault = MemoryVault("cluster")
     cluster.add_node("w1", {SHOP: shop})
     cluster.run("w1", SHOP, shop)
     entry = store_source(vault, ImageSource(connect(cluster.api.access), cluster.nodes, ImagesConfig()))
@@ -169,7 +172,8 @@ def test_node_gets_no_index_from_an_archive_with_a_wrong_checksum(cluster: Clust
 
 
 def test_hostile_or_incomplete_image_costs_only_itself(cluster: Cluster) -> None:
-    shop, unpacked = cluster.blobs.add_image(BASE), cluster.blobs.add_image({"discarded": b""})
+    shop = cluster.blobs.add_image(BASE)
+    unpacked = cluster.blobs.add_image({"discarded": b""})
     manifest = json.loads(cluster.blobs.contents[shop["digest"]])
     layers = [{**manifest["layers"][0], "size": 1}]
     wrong_size = cluster.blobs.add_document("manifest", config=manifest["config"], layers=layers)
@@ -215,10 +219,13 @@ def test_damaged_layer_is_not_stored(cluster: Cluster) -> None:
 def test_audit_reports_each_image_of_the_own_registry_that_the_backup_does_not_have(
     cluster: Cluster, simulation: Simulation
 ) -> None:
-    saved, unsaved = "localhost:30500/shop", "localhost:30500/admin"
+    saved = "localhost:30500/shop"
+    unsaved = "localhost:30500/admin"
     cluster.add_node("w1", {full_image_name(saved): cluster.blobs.add_image(BASE)})
     cluster.declare("Deployment", saved, unsaved)
-    api, config, vaults = connect(cluster.api.access), simulation.config, simulation.vaults
+    api = connect(cluster.api.access)
+    config = simulation.config
+    vaults = simulation.vaults
     run_backup(config, vaults, [ImageSource(api, cluster.nodes, ImagesConfig(), vaults=list(vaults))])
     site = site_of(config, vaults)
     snapshot = _with_backups(AuditSnapshot(taken=datetime.now(UTC)).read(api, [DeploymentView]), site)

@@ -44,7 +44,8 @@ def test_nodes_are_read_in_parallel(vaults: Vaults) -> None:
 
 def test_large_and_failing_nodes_keep_their_own_outcome(vaults: Vaults) -> None:
     nodes = [Source(f"server-files/node-{number:02}", kind="server-files") for number in range(40)]
-    nodes[3].size, nodes[20].failures = LARGE, 2
+    nodes[3].size = LARGE
+    nodes[20].failures = 2
     entries = run_backup(vaults.config, vaults, nodes).descriptor.sources
     assert {entry.name for entry in entries if not entry.ok} == {nodes[20].name}
     assert [entry.size for entry in entries if entry.name == nodes[3].name] == [LARGE, LARGE]

@@ -132,7 +132,8 @@ class HourLongVault(MemoryVault):
 
     def __init__(self, name: str, clock: Clock, second: Source) -> None:
         super().__init__(name)
-        self._clock, self._second = clock, second
+        self._clock = clock
+        self._second = second
 
     def store(
         self,
@@ -209,7 +210,8 @@ def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
 
 def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
     """A dump that was started early holds locks, so it is stopped and restarted when its turn comes."""
-    clock, second = Clock(), Source("topology/b", vaults=("cluster",), size=LARGE)
+    clock = Clock()
+    second = Source("topology/b", vaults=("cluster",), size=LARGE)
     vaults["cluster"] = HourLongVault("cluster", clock, second)
     first = Source("topology/a", vaults=("cluster",), size=LARGE)
     outcome = run_backup(vaults.config, vaults, [first, second], clock)
@@ -317,10 +319,8 @@ def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults
 
 
 def test_unconfigured_vault_is_reported_as_unread_not_as_damaged(vaults: Vaults) -> None:
-    in_both, offsite_only = (
-        Source("notes/a", kind="notes"),
-        Source("notes/b", vaults=("offsite",), kind="notes"),
-    )
+    in_both = Source("notes/a", kind="notes")
+    offsite_only = Source("notes/b", vaults=("offsite",), kind="notes")
     first = run_backup(vaults.config, vaults, [in_both]).descriptor
     second = run_backup(vaults.config, vaults, [in_both, offsite_only]).descriptor
     del vaults["offsite"]

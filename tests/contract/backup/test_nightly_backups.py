@@ -22,7 +22,8 @@ from tests.support.vault.memory_vault import MemoryVault
 pytestmark = pytest.mark.slow
 
 
-NIGHTS, WARM_UP_NIGHTS = 300, 210
+NIGHTS = 300
+WARM_UP_NIGHTS = 210
 """The record of archives on this machine reaches its final size after about 200 nights."""
 RETAINED_POINTS = 7 + 4 + 1
 """Daily and weekly points, plus the newest one."""
@@ -48,14 +49,19 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     vaults = {"cluster": MemoryVault("cluster")}
     clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))
     sources = [Source("topology", ("cluster",)), Source("datastore", ("cluster",), kind="datastore")]
-    warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
+    warm = current_usage()
+    baseline = disk_usage(tmp_path)
+    objects = live_objects()
     for night in range(NIGHTS):
         assert run_backup(config, vaults, sources, clock).descriptor.complete
         run_prune(config, vaults, clock)
         clock.advance(days=1)
         if night == WARM_UP_NIGHTS:
-            warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
-    now, (files, size) = current_usage(), disk_usage(tmp_path)
+            warm = current_usage()
+            baseline = disk_usage(tmp_path)
+            objects = live_objects()
+    now = current_usage()
+    (files, size) = disk_usage(tmp_path)
     assert live_objects() - objects < 3 * (NIGHTS - WARM_UP_NIGHTS)
     assert now.memory - warm.memory < 4 * 1024 * 1024
     assert now.files <= warm.files

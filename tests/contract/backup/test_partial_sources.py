@@ -57,7 +57,8 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
 
 
 def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: ClusterSite, tmp_path: Path) -> None:
-    things, removed = resource("things", "Thing", "example.com"), resource("relics", "Relic", "example.com")
+    things = resource("things", "Thing", "example.com")
+    removed = resource("relics", "Relic", "example.com")
     site.api.resources += [things, removed]
 
     def back_up(name: str) -> None:
@@ -72,7 +73,8 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     site.api.resources.remove(things)
     site.api.stale["example.com/v1"] = "no endpoints"
     back_up("third")
-    vaults, catalog = {"cluster": site.vault}, site.points()
+    vaults = {"cluster": site.vault}
+    catalog = site.points()
     assert len(points_to_keep(catalog.points, RetentionPolicy(daily=1, weekly=0), "cluster")) == 3
     status = assess_recoverability(site.config, catalog, SystemClock().now(), None)
     (manifests,) = (source for source in status.sources if source.source == "manifests")
@@ -99,7 +101,8 @@ def test_identical_errors_are_reported_once(site: ClusterSite) -> None:
 
 def test_partial_archive_is_retained_and_verified(site: ClusterSite) -> None:
     site.api.fail("/secrets", status=403, times=1000)
-    first, second = site.backup(), site.backup()
+    first = site.backup()
+    second = site.backup()
     listed = site.points()
     assert second.id in points_to_keep(listed.points, site.config.vaults["cluster"].keep, "cluster")
     verify = start_verification(site.config, {"cluster": site.vault})
@@ -124,7 +127,8 @@ def test_only_the_api_of_a_removed_add_on_leaves_the_point_complete(
     services = resource("apiservices", "APIService", "apiregistration.k8s.io", namespaced=False)
     crds = resource("customresourcedefinitions", "CustomResourceDefinition", "apiextensions.k8s.io", namespaced=False)
     site.api.resources += [services, crds]
-    spec, status = {"group": "example.com", "version": "v1"}, {"conditions": [{"type": "Available", "reason": reason}]}
+    spec = {"group": "example.com", "version": "v1"}
+    status = {"conditions": [{"type": "Available", "reason": reason}]}
     site.api.add(services, {"metadata": {"name": "v1.example.com"}, "spec": spec, "status": status})
     versions = [{"name": "v1", "served": True, "storage": True}]
     site.api.add(crds, {"metadata": {"name": crd}, "spec": {"versions": versions}})

@@ -47,7 +47,10 @@ def test_deep_verification_loads_the_roles(site: Site, small_database: str, unpr
 
 def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, database: Callable[..., str]) -> None:
     """User templates are listed, closed databases are flagged, and half-dropped ones are skipped."""
-    template, broken, closed, drill_database = database(), database(), database(), database(name="drkit_drill_x")
+    template = database()
+    broken = database()
+    closed = database()
+    drill_database = database(name="drkit_drill_x")
     with postgres.dsn("postgres").connect() as connection:
         connection.execute(f"alter database {template} is_template true")
         connection.execute("update pg_database set datconnlimit = -2 where datname = %s", [broken])

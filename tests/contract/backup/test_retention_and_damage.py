@@ -26,7 +26,8 @@ from tests.contract.backup.test_multiple_vaults import Source, Vaults
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 
 DAY = timedelta(days=1)
-SHORT, LONG = RetentionPolicy(daily=2, weekly=0), RetentionPolicy(daily=30, weekly=0)
+SHORT = RetentionPolicy(daily=2, weekly=0)
+LONG = RetentionPolicy(daily=30, weekly=0)
 
 
 class ManualClock:
@@ -46,7 +47,8 @@ class Site:
     """Two vaults with separate retention rules, and the commands that operate on them."""
 
     def __init__(self, directory: Path, short: RetentionPolicy = SHORT, long: RetentionPolicy = LONG) -> None:
-        self.vaults, self.clock = Vaults(directory), ManualClock()
+        self.vaults = Vaults(directory)
+        self.clock = ManualClock()
         self.set_retention(short, long)
 
     def set_retention(self, short: RetentionPolicy, long: RetentionPolicy) -> None:
@@ -78,11 +80,10 @@ class Site:
 
     def status(self) -> ClusterStatus:
         """Return the status behind ``drkit status`` and ``drkit metrics``."""
-        config, cluster = self.vaults.config, self.vaults.config.cluster.name
-        recorded, listings = (
-            read_all_recorded_archives(self.vaults, cluster),
-            catalog.list_vaults(cluster, self.vaults),
-        )
+        config = self.vaults.config
+        cluster = self.vaults.config.cluster.name
+        recorded = read_all_recorded_archives(self.vaults, cluster)
+        listings = catalog.list_vaults(cluster, self.vaults)
         return assess_status(
             gather_facts(config, self.vaults, load_verifier(config), recorded, listings, self.clock.now())
         )

@@ -113,7 +113,8 @@ def test_repeated_backup_starts_borg_for_the_first_source_before_reading_it(
 
         prepare_files = prepare
 
-    vaults["cluster"], sources = PreparingVault("cluster"), sources_of(size)
+    vaults["cluster"] = PreparingVault("cluster")
+    sources = sources_of(size)
     prepared: list[tuple[str, int]] = []
     back_up(vaults, sources)
     prepared.clear()
@@ -154,7 +155,8 @@ def test_large_source_that_stalls_releases_the_vault(vaults: Vaults, borg_vault:
         while not ended.wait(0.05):
             write(trickle)
 
-    ended, borg_vault.name = threading.Event(), "cluster"
+    ended = threading.Event()
+    borg_vault.name = "cluster"
     config = vaults.config.model_copy(update={"stall_timeout": 1.0})
     outcome = run_backup(config, {"cluster": borg_vault}, [ScriptedSource("datastore", stall), *sources_of(20)])
     ended.set()
@@ -179,7 +181,8 @@ def test_sources_that_fill_the_descriptor_together_lose_only_their_own(
 
 
 def test_closing_does_not_wait_for_a_silent_prefetched_source(vaults: Vaults) -> None:
-    source, lock = SilentSource(), threading.Lock()
+    source = SilentSource()
+    lock = threading.Lock()
     opener = open_sources.SourceOpener(
         [source], {"datastore": lock}, SystemClock(), lambda *_, **__: None, vaults.config
     )
@@ -190,7 +193,8 @@ def test_closing_does_not_wait_for_a_silent_prefetched_source(vaults: Vaults) ->
 
 
 def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults) -> None:
-    vaults["cluster"], sources = FailingVault(VaultConnectionLost("lost the connection")), sources_of(20, 30)
+    vaults["cluster"] = FailingVault(VaultConnectionLost("lost the connection"))
+    sources = sources_of(20, 30)
     point = back_up(vaults, sources)
     assert point.complete
     assert [source.reads for source in sources] == [1, 1]

@@ -99,7 +99,8 @@ def test_copy_ends_and_is_consistent_while_writes_go_on(server: ServerInspection
     """A copy that restarts at each write never ends, because this database takes longer than the pause between two."""
     with closing(connect(server)) as database, database:
         put(database, "/registry/large", value=bytes(20_000_000))
-    done, gave_up = threading.Event(), threading.Event()
+    done = threading.Event()
+    gave_up = threading.Event()
 
     def write() -> None:
         with closing(connect(server)) as database:

@@ -53,7 +53,8 @@ class History:
     """Hourly points in two vaults."""
 
     def __init__(self, directory: Path) -> None:
-        self.clock, self.vaults = ManualClock(), Vaults(directory)
+        self.clock = ManualClock()
+        self.vaults = Vaults(directory)
         self.watched = {name: RecordingVault(name, self.clock) for name in BOTH}
         self.vaults.update(self.watched)
         settings = self.vaults.config.vaults["cluster"].model_copy(update={"read_every": PERIOD.total_seconds()})
@@ -65,10 +66,8 @@ class History:
     def verify(self) -> list[str]:
         """Run the next night's verification; return the damage."""
         self.clock.time += timedelta(days=1)
-        work, points = (
-            start_verification(self.config, self.vaults, self.clock),
-            self.vaults.classified_points(),
-        )
+        work = start_verification(self.config, self.vaults, self.clock)
+        points = self.vaults.classified_points()
         work.check_all_vaults(points)
         work.read_due(points)
         return work.findings.problems
@@ -76,7 +75,8 @@ class History:
     def overdue(self) -> list[str]:
         """Return what ``drkit status`` reports about unread archives."""
         cluster = self.config.cluster.name
-        recorded, listings = read_all_recorded_archives(self.vaults, cluster), catalog.list_vaults(cluster, self.vaults)
+        recorded = read_all_recorded_archives(self.vaults, cluster)
+        listings = catalog.list_vaults(cluster, self.vaults)
         facts = gather_facts(self.config, self.vaults, load_verifier(self.config), recorded, listings, self.clock.now())
         return [reason for reason in assess_status(facts).reasons if "not read" in reason]
 
@@ -92,7 +92,8 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> History:
 @pytest.mark.parametrize("without", ["state", "signing key"])
 def test_every_archive_is_read_within_the_period(history: History, without: str, tmp_path: Path) -> None:
     """No night reads everything, and no archive waits too long, whichever of the two records is missing."""
-    start, archives = history.clock.now(), [archive.name for archive in history.vaults["cluster"].archives()]
+    start = history.clock.now()
+    archives = [archive.name for archive in history.vaults["cluster"].archives()]
     if without == "signing key":
         (tmp_path / "signing.key").unlink()
     for _ in range(2 * PERIOD.days):

@@ -42,7 +42,8 @@ class DrillJob:
 
     def __post_init__(self) -> None:
         self.harness = SchedulerHarness(self.machine.directory, ManualClock(datetime.now(UTC).replace(microsecond=0)))
-        self.job, self.context = require_job(self.machine.config, self.machine.file, "drills"), self.harness.shared()
+        self.job = require_job(self.machine.config, self.machine.file, "drills")
+        self.context = self.harness.shared()
 
     def run_first_pod(self, verdict: Verdict, *not_run: SkippedScenario) -> FinishedRun:
         suite = SuiteResult(suite="nightly", verdicts=(verdict,), not_run=not_run)
@@ -60,8 +61,10 @@ class DrillJob:
 
     def return_from_second_pod(self, verdict: Verdict | None) -> None:
         suite = SuiteResult(suite="nightly", verdicts=(verdict,)) if verdict else None
-        first, code = self.handover().result, suite.exit_code if suite else 3
-        outcome, ended = JobOutcome.FAILED if code else JobOutcome.DONE, first.ended + timedelta(minutes=9)
+        first = self.handover().result
+        code = suite.exit_code if suite else 3
+        outcome = JobOutcome.FAILED if code else JobOutcome.DONE
+        ended = first.ended + timedelta(minutes=9)
         second = first.replace(started=ended, ended=ended, outcome=outcome, exit_code=code, summary="the second")
         returned = DrillReturn(first=first, second=second, suite=suite, files={"runs/away.jsonl": "record"})
         received = DrillReturn.model_validate_json(json.dumps(to_document(returned)))

@@ -20,7 +20,8 @@ from drkit.service.schedule.jobs import configured_jobs
 from drkit.vault.points import signing
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 
-_BOX, _PRUNING = ("storage_box.token",), ("prune_key", "prune_token")
+_BOX = ("storage_box.token",)
+_PRUNING = ("prune_key", "prune_token")
 _READERS = ("cluster.", "notify.", "drills.", "targets.", *_BOX)
 UNUSED = {
     "service": (),
@@ -57,7 +58,8 @@ def read_keys(config: Config, unused: tuple[str, ...] = ()) -> dict[str, str]:
 
 
 def test_each_pod_has_the_keys_and_the_job_of_the_users_configuration(installation: Installation) -> None:
-    groups, original = installation.collect(), installation.config
+    groups = installation.collect()
+    original = installation.config
     own_keys = read_keys(original)
     for component in COMPONENTS:
         config = load_as(component, installation.mount(component, groups))
@@ -158,7 +160,8 @@ def test_no_secret_is_collected_without_an_export(machine: Installation, monkeyp
 def test_deployment_knows_whether_the_bundle_is_current(machine: Installation, change: str, problem: str) -> None:
     if change == "a key before the Secrets":
         (machine.directory / "cluster.passphrase").write_text("rotated")
-    groups, values = machine.collect(), dict(machine.values)
+    groups = machine.collect()
+    values = dict(machine.values)
     match change:
         case "the chart's settings":
             values["kubernetes"] = EVERY_OPTION["kubernetes"]

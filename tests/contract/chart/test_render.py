@@ -102,7 +102,8 @@ def test_helm_3_renders_the_same_objects() -> None:
 )
 def test_values_keep_their_meaning_and_the_cronjobs_are_drkits_jobs(variant: str, version: str) -> None:
     """Helm removes some nulls, and reads all numbers as floats."""
-    release, config = render(VARIANTS[variant], version), Config.model_validate(VARIANTS[variant])
+    release = render(VARIANTS[variant], version)
+    config = Config.model_validate(VARIANTS[variant])
     assert Config.model_validate_json(release.of_kind("ConfigMap")["service"]["data"]["drkit.yaml"]) == config
 
     cronjobs = {name: cronjob["spec"] for name, cronjob in release.of_kind("CronJob").items()}
@@ -130,7 +131,8 @@ def test_only_a_killed_pod_is_repeated_and_never_a_drill() -> None:
 
 
 def test_settings_reach_the_objects() -> None:
-    release, settings = render(), EVERY_OPTION["kubernetes"]
+    release = render()
+    settings = EVERY_OPTION["kubernetes"]
     claim = release.of_kind("PersistentVolumeClaim")["state"]
     assert (claim["metadata"]["name"], claim["metadata"]["annotations"]["helm.sh/resource-policy"]) == (
         STATE_CLAIM,

@@ -74,7 +74,8 @@ def test_pod_of_a_restored_cluster_waits_for_the_adoption(
 ) -> None:
     """An API that fails or refuses is no evidence that this is the original cluster."""
     monkeypatch.setattr(cronjob_pod, "_ADOPTION_POLL_SECONDS", 0.0)
-    setup, log = machine.directory / KEYS_DIRECTORY / SETUP_KEY, RecordingLog()
+    setup = machine.directory / KEYS_DIRECTORY / SETUP_KEY
+    log = RecordingLog()
     setup.parent.mkdir()
     setup.write_bytes(machine.collect()["setup"][SETUP_KEY])
     cronjob_pod.wait_for_adoption(machine.file, log)
@@ -169,7 +170,8 @@ def test_values_that_helm_would_read_differently_are_refused(tmp_path: Path, tex
 
 
 def test_link_replaces_only_a_broken_link(tmp_path: Path) -> None:
-    file, link = tmp_path / "drkit.yaml", tmp_path / "values.yaml"
+    file = tmp_path / "drkit.yaml"
+    link = tmp_path / "values.yaml"
     file.write_text("a: 1")
     link.symlink_to("removed")
     assert [len(list(chart_values.link_values(file, tmp_path))) for _ in range(2)] == [1, 0]

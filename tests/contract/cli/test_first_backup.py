@@ -65,7 +65,8 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
         assert risk in status
     site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
-    plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
+    plan = drkit("restore", "--to", "spare", "--plan")
+    restored = drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
     assert " ".join(restored.stdout.split()).endswith("Z from vault databases; row counts match the backup")
     assert "(test restore)" in drkit("points").stdout
@@ -169,7 +170,8 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
 
-    brief, detailed = drkit("check").stdout, drkit("check", "--verbose").stdout
+    brief = drkit("check").stdout
+    detailed = drkit("check", "--verbose").stdout
     assert "WARNING  escrow" in brief
     assert "signing key" not in brief
     assert "ok       signing key" in detailed

@@ -26,10 +26,8 @@ pytestmark = pytest.mark.slow
 def test_quick_start_then_verification_and_escrow(
     site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    config, databases = (
-        site.path / ".config/drkit/drkit.yaml",
-        {"shop": small_database, "shop_restored": absent_database()},
-    )
+    config = site.path / ".config/drkit/drkit.yaml"
+    databases = {"shop": small_database, "shop_restored": absent_database()}
     page = document("docs/quick-start.md")
     address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
     page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))

@@ -169,7 +169,8 @@ def test_creating_an_existing_object_is_refused(api: KubeApi) -> None:
 
 
 def test_watch_yields_each_change_once(api: WatchableApi) -> None:
-    path, listed = CONFIG_MAPS.object_path(NAME, "watched"), f"/api/v1/namespaces/{NAME}/configmaps"
+    path = CONFIG_MAPS.object_path(NAME, "watched")
+    listed = f"/api/v1/namespaces/{NAME}/configmaps"
     api.apply(CONFIG_MAPS.object_path(NAME, "before"), config_map("before"), dry_run=False)
     version = list(api.pages(listed))[-1]["metadata"]["resourceVersion"]
     with api.watch(listed, version) as watch:

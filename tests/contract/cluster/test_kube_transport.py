@@ -49,7 +49,8 @@ def kubeconfig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     pair = directory / "pair.pem"
     pair.write_bytes(CERTIFICATE + KEY)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=pair)
-    context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_DEFAULT
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags = ssl.VERIFY_DEFAULT
     context.load_cert_chain(pair)
     certificate, key = (base64.b64encode(pem).decode() for pem in (CERTIFICATE, KEY))
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:

@@ -41,9 +41,12 @@ class ExclusiveSocket(ssl.SSLSocket):
 def echo(tmp_path: Path) -> Iterator[SharedSocket]:
     """Yield a connection to a TLS 1.3 server that returns what it receives."""
     (tmp_path / "pair.pem").write_bytes(CERTIFICATE + KEY)
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.load_cert_chain(tmp_path / "pair.pem")
-    client.check_hostname, client.verify_mode, client.sslsocket_class = False, ssl.CERT_NONE, ExclusiveSocket
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    client.sslsocket_class = ExclusiveSocket
     ours, theirs = socket.socketpair()
 
     def serve() -> None:
@@ -92,7 +95,8 @@ def test_silence_times_out(echo: SharedSocket) -> None:
 def test_closed_connection_keeps_its_file_descriptor_until_released() -> None:
     """Otherwise a remaining reader or writer could access the next file that is opened."""
     ours, theirs = socket.socketpair()
-    number, shared = ours.fileno(), SharedSocket(ours)
+    number = ours.fileno()
+    shared = SharedSocket(ours)
     with theirs:
         shared.close()
         assert shared.recv(1) == b""

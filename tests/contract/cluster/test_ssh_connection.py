@@ -89,7 +89,8 @@ def frozen_sessions(host: BorgServer, final_signal: signal.Signals) -> Iterator[
     ids=["second of two", "first of two", "pattern", "without port"],
 )
 def test_known_hosts_is_read_like_openssh_does(host: BorgServer, tmp_path: Path, lines: str) -> None:
-    key, other = (host.directory / "host_key.pub").read_text(), generate_key(tmp_path / "other")
+    key = (host.directory / "host_key.pub").read_text()
+    other = generate_key(tmp_path / "other")
     host.known_hosts.write_text(lines.format(name=f"[127.0.0.1]:{host.port}", key=key, other=other))
     subprocess.run(["ssh-keygen", "-H", "-f", host.known_hosts], check=True, capture_output=True)
     assert_login(host)
@@ -282,7 +283,8 @@ def test_commands_are_logged_without_input_output_or_secrets(node: SshNode, capl
 
 
 def test_ignored_certificate_authority_is_named(host: BorgServer, node: SshNode, tmp_path: Path) -> None:
-    pinned, authority = host.known_hosts.read_text(), f"@cert-authority * {generate_key(tmp_path / 'ca')}"
+    pinned = host.known_hosts.read_text()
+    authority = f"@cert-authority * {generate_key(tmp_path / 'ca')}"
     subprocess.run(["ssh-keygen", "-qhs", tmp_path / "ca", "-I", "w1", host.directory / "host_key.pub"], check=True)
     configure(host, f"HostCertificate {host.directory / 'host_key-cert.pub'}")
     host.known_hosts.write_text(authority)

@@ -32,7 +32,11 @@ pytestmark = pytest.mark.slow
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
-WITHIN_BUDGET, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130
+WITHIN_BUDGET = 0
+REFUSED = 16
+EXCEEDED = 20
+INVALID = 22
+INTERRUPTED = 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.
 _TOLERANT_DRKIT = "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; import drkit.__main__"
 SCENARIO = """

@@ -52,7 +52,8 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         client.pgconn.send_query(b"set synchronous_commit = on; create table written ()")
         with pytest.raises(psycopg.OperationalError, match="connection slots"):
             psycopg.connect(address)
-        pod, log = LocalPod(primary, directory / "postgres"), directory / "postgres" / "log"
+        pod = LocalPod(primary, directory / "postgres")
+        log = directory / "postgres" / "log"
         with sample_wait_events(recorder, [(Ref("postgres", "db"), PodDatabase(pod, "postgres", "db-2", "postgres"))]):
             until(lambda: log.read_text().count("host=[local]") >= 3, 60, 0.1)
             waited = recorder.at()

@@ -40,7 +40,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-CLUSTER, TARGET_NODE = "of-the-test", "k3s-w1"
+CLUSTER = "of-the-test"
+TARGET_NODE = "k3s-w1"
 
 
 @pytest.fixture

@@ -32,7 +32,8 @@ from tests.support.hetzner.old_cluster import (
 )
 from tests.support.hetzner.restore_steps import run_restore_steps
 
-PAST, FUTURE = "2020-01-01T00:00:00Z", "2099-03-01T00:00:00Z"
+PAST = "2020-01-01T00:00:00Z"
+FUTURE = "2099-03-01T00:00:00Z"
 
 
 def find_resource(api: HetznerStandIn, collection: str, name: str) -> dict[str, Any]:

@@ -34,7 +34,8 @@ from tests.support.kube.kubeconfigs import kubeconfig
 pytestmark = pytest.mark.slow
 
 
-READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
+READER = {"env": "READER"}
+WRITER = {"env": "WRITER"}
 TOKENS = {"token": READER, "prune_token": WRITER}
 URL = "ssh://u1@127.0.0.1:23/./k3s"
 
@@ -179,7 +180,8 @@ def test_snapshot_rotation(api: HetznerStandIn) -> None:
     """One snapshot per run, kept for a week. At the limit, neither foreign nor earlier snapshots are pushed out."""
     raw = add_storage_box(api.project, username="u1")
     raw["storage_box_type"]["snapshot_limit"] = 4
-    existing, now = api.project.snapshots[raw["id"]], datetime.now(UTC)
+    existing = api.project.snapshots[raw["id"]]
+    now = datetime.now(UTC)
 
     def prune(days_ago: int = 0, cluster: str = "k3s") -> int:
         moment = now - timedelta(days=days_ago)
@@ -189,7 +191,9 @@ def test_snapshot_rotation(api: HetznerStandIn) -> None:
         existing[max(existing)]["created"] = format_timestamp(moment)
         return max(existing)
 
-    foreign, expired, earlier = prune(30, "other"), prune(8), prune(3)
+    foreign = prune(30, "other")
+    expired = prune(8)
+    earlier = prune(3)
     assert set(existing) == {foreign, expired, earlier}
     first, *_, last = (prune() for _ in range(5))
     assert set(existing) == {foreign, earlier, first, last}

@@ -122,7 +122,8 @@ def _without_power(project: dict[str, Any]) -> dict[str, Any]:
 def test_destroy_keeps_resources_that_a_later_restore_uses(api: HetznerStandIn, provider: HetznerProvider) -> None:
     document = create_old_cluster(api)
     delete_resources(api, "servers", "load_balancers", "networks")
-    first, second = requested_resources(document), requested_resources(document, restore_id="restore-2")
+    first = requested_resources(document)
+    second = requested_resources(document, restore_id="restore-2")
     run_restore_steps(provider, first)
     run_restore_steps(provider, second)
     before = project_state(api)
@@ -141,7 +142,8 @@ def test_destroy_keeps_resources_that_a_later_restore_uses(api: HetznerStandIn, 
 
 def test_destroy_keeps_the_servers_of_another_restore(api: HetznerStandIn, provider: HetznerProvider) -> None:
     document = create_old_cluster(api)
-    first, second = requested_resources(document), requested_resources(document, restore_id="restore-2")
+    first = requested_resources(document)
+    second = requested_resources(document, restore_id="restore-2")
     run_restore_steps(provider, first)
     before = set(project_state(api)["servers"])
     provider.ensure_shared_resources(second)

@@ -62,7 +62,9 @@ class MemoryMachine:
     """Takes the place of an SSH connection to a new server."""
 
     def __init__(self, name: str, address: str, _: object) -> None:
-        self.name, self.address, self._key = name, address, first_boot.generate_host_key().public
+        self.name = name
+        self.address = address
+        self._key = first_boot.generate_host_key().public
 
     def run(self, _: Sequence[str], **__: object) -> Completed:
         return Completed(0, self._key.encode(), "")

@@ -75,7 +75,8 @@ def test_missing_resources_are_recreated_identically(api: HetznerStandIn, provid
     assert project_state(api)["balancers"]["k3s-lb"][0] == before["balancers"]["k3s-lb"][0]
     now = project_state(api)["servers"]
     for server in desired.servers:
-        new, old = now[server.name], before["servers"][server.node_name]
+        new = now[server.name]
+        old = before["servers"][server.node_name]
         assert {**new, "labels": None} == {**old, "labels": None}
         assert new["labels"] == {**old["labels"], naming.CREATED_BY: RESTORE, naming.NODE_NAME: server.node_name}
 

@@ -98,7 +98,8 @@ def test_only_volumes_of_the_rehearsal_are_removed(api: HetznerStandIn, provider
     document = create_old_cluster(api)
     desired = rehearsal(document, "first", NOW)
     provision(provider, desired)
-    marks, project = naming.mark_created("first", {"managed-by": "csi-driver"}, desired.expires), api.project
+    marks = naming.mark_created("first", {"managed-by": "csi-driver"}, desired.expires)
+    project = api.project
     with project.lock:
         servers = {server["name"]: server["id"] for server in project.resources["servers"].values()}
         new = servers[desired.servers[0].name]

@@ -103,10 +103,8 @@ def test_server_is_locked_while_an_action_runs(api: HetznerStandIn) -> None:
 def test_duplicate_and_unreachable_targets_are_refused(api: HetznerStandIn) -> None:
     create_old_cluster(api, by_label=False)
     hcloud_client = client(api)
-    balancer, shop = (
-        not_none(hcloud_client.load_balancers.get_by_name("k3s-lb")),
-        not_none(hcloud_client.servers.get_by_name("shop")),
-    )
+    balancer = not_none(hcloud_client.load_balancers.get_by_name("k3s-lb"))
+    shop = not_none(hcloud_client.servers.get_by_name("shop"))
     with pytest.raises(hcloud.APIException, match="defined already"):
         balancer.add_target(balancer.targets[0])
     with pytest.raises(hcloud.APIException, match="same network"):
@@ -141,9 +139,11 @@ def test_injected_errors_reach_the_client(api: HetznerStandIn) -> None:
     injected = api.project.injected
     injected.sold_out = {("cax11", "nbg1")}
     assert_server_refused(api, "resource_unavailable")
-    injected.sold_out, injected.limits = set(), {"servers": 0}
+    injected.sold_out = set()
+    injected.limits = {"servers": 0}
     assert_server_refused(api, "resource_limit_exceeded")
-    injected.limits, injected.failing = {}, [FailedAction("create_server", "injected")]
+    injected.limits = {}
+    injected.failing = [FailedAction("create_server", "injected")]
     created = client(api).servers.create("s", ServerType(name="cax11"), Image(name="debian-13"))
     with pytest.raises(hcloud.actions.ActionFailedException):
         created.action.wait_until_finished()

@@ -46,10 +46,12 @@ def install(row: Installation, server: Node, agent: Node) -> str:
 @pytest.mark.parametrize("name", INSTALLATIONS)
 def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Path) -> None:
     """Under the old names, a pod runs on each node; in mode etcd the token and a Secret are the old ones."""
-    row, login = INSTALLATIONS[name], Login(tmp_path)
+    row = INSTALLATIONS[name]
+    login = Login(tmp_path)
     fresh = row.booted[1] == "manifests"
     nodes = boot_machines(machines, login, "srv1", "w1", "srv1", "w1")
-    old, new = nodes[:2], nodes[2:]
+    old = nodes[:2]
+    new = nodes[2:]
     try:
         token = install(row, *old)
         old[0].ok("k3s", "kubectl", "create", "secret", "generic", "old", "--from-literal=key=in-plain-text")

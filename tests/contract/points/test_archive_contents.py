@@ -134,7 +134,8 @@ class Tomorrow(SystemClock):
 
 def test_only_restored_sources_of_a_point_count_as_verified(site: ClusterSite) -> None:
     """The newest copies of the sources may come from several recovery points."""
-    old, new = site.backup(topology=True).id, site.backup().id
+    old = site.backup(topology=True).id
+    new = site.backup().id
     assert verify_deep(site) == ([f"point {new}", f"point {old}", "manifests", "topology"], [])
     points = site.points()
     assert [bool(points.find(point_id).verified) for point_id in (new, old)] == [True, False]

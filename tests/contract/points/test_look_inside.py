@@ -109,7 +109,8 @@ def test_each_source_is_compared_with_its_own_previous_backup(world: EveryKind) 
 
 
 def test_diff_names_the_files_of_a_volume(world: EveryKind) -> None:
-    source, directory = INVOICE.partition(":")[0], world.volume
+    source = INVOICE.partition(":")[0]
+    directory = world.volume
     for name in ("same", "edited"):
         (directory / name).write_text("old")
     world.back_up(world.sources(source))

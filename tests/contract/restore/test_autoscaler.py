@@ -17,7 +17,8 @@ from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api
 from tests.support.restore.step_runner import StepRunner, make_plan
 
 SCRIPT = 'K3S_TOKEN="{}" K3S_URL=https://{}:6443 sh -s - --mirror 10.0.0.22\n'
-OLD, NEW = SCRIPT.format("K10abc123::server:old-secret", "10.0.0.2"), SCRIPT.format("new-secret", "10.0.0.3")
+OLD = SCRIPT.format("K10abc123::server:old-secret", "10.0.0.2")
+NEW = SCRIPT.format("new-secret", "10.0.0.3")
 REWRITE = join_rewriter({"10.0.0.2": "10.0.0.3", "10.0.0.3": "10.0.0.4"}, {"old-secret": "new-secret"})
 
 

@@ -38,7 +38,8 @@ class ClusterWithDonor(HttpApi):
     def __init__(self, server: MemoryApi, donor: LocalPod) -> None:
         clock = StoppedClock()
         super().__init__(HttpTransport(server.access, clock, clock.pause))
-        self._server, self._donor = server, donor
+        self._server = server
+        self._donor = donor
 
     def get(self, path: str) -> Object:
         if (

@@ -41,7 +41,8 @@ class KillableApi(HttpApi):
 
     def __init__(self, transport: HttpTransport, limit: int, *, served: bool) -> None:
         super().__init__(transport)
-        self._remaining, self._served = limit, served
+        self._remaining = limit
+        self._served = served
 
     def get(self, path: str) -> Object:
         return self._counted(lambda: super(KillableApi, self).get(path))
@@ -168,7 +169,9 @@ def test_cluster_is_not_deleted_if_a_secret_cannot_be_disowned(memory_server: Me
 
 
 def test_operations_skip_an_object_with_another_uid(memory_server: MemoryApi) -> None:
-    api, path, before = make_client(memory_server), CLAIMS.object_path("postgres", "web"), names(memory_server, CLAIMS)
+    api = make_client(memory_server)
+    path = CLAIMS.object_path("postgres", "web")
+    before = names(memory_server, CLAIMS)
     original_claims = copy.deepcopy(memory_server.objects[CLAIMS.path])
     perform_operation(api, Operation("patch", path, "", {"metadata": {"finalizers": None}}, uid="another"))
     perform_operation(api, Operation("delete", path, "", uid="another"))

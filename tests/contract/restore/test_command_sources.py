@@ -35,7 +35,8 @@ def pod(tmp_path: Path) -> Iterator[CommandPod]:
 
 
 def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, tmp_path: Path) -> None:
-    old, new = tmp_path / "old file", tmp_path / "new file"
+    old = tmp_path / "old file"
+    new = tmp_path / "new file"
     old.write_bytes(os.urandom(1_000_000))
     entry = pod.back_up(commands={"backup": ["cat", str(old)], "restore": ["dd", f"of={new}"]})
     assert (entry.name, entry.details["claims"], entry.details["services"]) == ("command/shop/db", ["data"], ["sql"])
@@ -95,7 +96,8 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
 
 
 def test_suspended_application_is_started_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:
-    entry, deployments = back_up_rows(pod, tmp_path / "db", 5), resource("deployments", "Deployment", "apps")
+    entry = back_up_rows(pod, tmp_path / "db", 5)
+    deployments = resource("deployments", "Deployment", "apps")
     (tmp_path / "db").unlink()
     workload = {"kind": "Deployment", "metadata": {"namespace": "shop", "name": "db"}, "spec": {"replicas": 1}}
     pod.memory.resources.append(deployments)
@@ -157,7 +159,8 @@ def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp
 
 
 def test_later_pod_of_a_stateful_set_never_stands_in_for_the_first(pod: CommandPod) -> None:
-    entry, api = pod.source(preset="redis").entry, cast("Any", pod)
+    entry = pod.source(preset="redis").entry
+    api = cast("Any", pod)
     pod.pod["metadata"].update(name="db-1", ownerReferences=[{"kind": "StatefulSet", "name": "db"}])
     with pytest.raises(SourceFailed, match="no running pod"):
         find_workload_pod(api, entry)

@@ -77,9 +77,12 @@ class Rebuild:
     """A restore whose load of ``ARCHIVE`` ends when ``finish_load`` is set."""
 
     def __init__(self, api: MemoryApi, patch: pytest.MonkeyPatch) -> None:
-        self.api, self._patch = api, patch
-        self.finish_load, self.load_fails = threading.Event(), False
-        self.site, self.nodes_answer = "web", True
+        self.api = api
+        self._patch = patch
+        self.finish_load = threading.Event()
+        self.load_fails = False
+        self.site = "web"
+        self.nodes_answer = True
         """The workload that serves the health URL, and whether that can be requested without the load balancer."""
         self.started: set[str] = set()
         self.runner: StepRunner
@@ -162,7 +165,8 @@ def rebuild(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rebuild]:
         api.resources += [*others, CLUSTER_ROLES, CLUSTER_BINDINGS, ROLE_BINDINGS]
         add_permissions(api)
         for name, pod in PODS.items():
-            metadata, spec = {"namespace": "shop", "name": name}, {"replicas": 1, "template": {"spec": pod}}
+            metadata = {"namespace": "shop", "name": name}
+            spec = {"replicas": 1, "template": {"spec": pod}}
             workload = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}
             api.add(DEPLOYMENTS, suspend(workload))
         yield Rebuild(api, monkeypatch)
@@ -185,7 +189,8 @@ def test_site_gets_its_traffic_before_a_large_volume_is_loaded(rebuild: Rebuild,
 def test_site_that_needs_the_volume_neither_fails_nor_gets_traffic(
     rebuild: Rebuild, *, nodes_answer: bool, moved: set[str]
 ) -> None:
-    rebuild.site, rebuild.nodes_answer = "cloud", nodes_answer
+    rebuild.site = "cloud"
+    rebuild.nodes_answer = nodes_answer
     rebuild.plan()
     with rebuild.attempt() as attempt:
         assert "answers 503" in rebuild.wait_for_note("health" if moved else "balancer")
@@ -241,7 +246,8 @@ def test_rehearsal_resumes_workloads_early(rebuild: Rebuild) -> None:
 
 @pytest.mark.parametrize("site", ["web", "cloud"])
 def test_failed_load_ends_the_attempt_and_the_next_one_completes_it(rebuild: Rebuild, site: str) -> None:
-    rebuild.site, rebuild.load_fails = site, True
+    rebuild.site = site
+    rebuild.load_fails = True
     rebuild.finish_load.set()
     rebuild.plan()
     with rebuild.attempt() as attempt, pytest.raises(RestoreFailed, match="the disk is full"):

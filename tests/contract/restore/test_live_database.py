@@ -126,7 +126,8 @@ def test_data_that_cannot_be_saved_is_overwritten_only_on_request(
 def test_damaged_sqlite_file_is_replaced_and_kept(pod: CommandPod, data: Path, damage: str) -> None:
     with closing(sqlite3.connect(data)) as app:
         app.executescript("CREATE TABLE notes AS SELECT zeroblob(50000)")
-    entry, good = pod.back_up(preset="sqlite", path=str(data)), data.read_bytes()
+    entry = pod.back_up(preset="sqlite", path=str(data))
+    good = data.read_bytes()
     damaged = {"truncated": good[:8192], "header": b"x" * 100 + good[100:], "emptied": b""}[damage]
     data.write_bytes(damaged)
     assert "1 of 2 rows" in pod.restore(entry.replace(details={**entry.details, "counts": {"notes": 2}}))[0]

@@ -178,7 +178,8 @@ def test_renamed_copy_belongs_only_to_copies(site: ClusterSite) -> None:
     add(site.api, SECRETS, "web", add(site.api, SEALED, "web"), {**add(site.api, BUNDLES, "ca"), "controller": False})
     with restoring(site, "partial", only=("manifests/shop",), namespaces=(("shop", "copy"),)) as work:
         work.run("apply")
-    secret, owner = metadata_of(site.api, SECRETS), metadata_of(site.api, SEALED)
+    secret = metadata_of(site.api, SECRETS)
+    owner = metadata_of(site.api, SEALED)
     assert secret["namespace"] == owner["namespace"] == "copy"
     assert [reference["uid"] for reference in secret.get("ownerReferences", [])] == [owner["uid"]]
 

@@ -198,7 +198,8 @@ def test_a_missing_file_is_reported_before_anything_is_created(tmp_path: Path) -
 
 def test_large_archived_files_do_not_stop_a_restore(tmp_path: Path) -> None:
     """A large manifest is restored; a large extra file stays in the archive."""
-    manifest, large = f"{SERVER}/manifests/crds.yaml", "x" * (MAX_FILE_BYTES + 1)
+    manifest = f"{SERVER}/manifests/crds.yaml"
+    large = "x" * (MAX_FILE_BYTES + 1)
     content, _ = read_source(ServerFilesSource(DirectoryNode(tmp_path, {manifest: large, FILE: large}), (FILE,)))
     assert set(read_node_files(io.BytesIO(content))) == {manifest}
 

@@ -133,7 +133,8 @@ def test_workload_pinned_to_a_node_that_was_renamed_is_reported(api: MemoryApi) 
 
 def test_datastore_endpoint_can_be_changed_before_a_retry(tmp_path: Path) -> None:
     config = {k3s.CONFIG: "token: of-the-cluster\ndatastore-endpoint: postgres://127.0.0.1:1/old\n"}
-    old, new = DirectoryNode(tmp_path / "s1", config), DirectoryNode(tmp_path / "new", config)
+    old = DirectoryNode(tmp_path / "s1", config)
+    new = DirectoryNode(tmp_path / "new", config)
     vaults = {"cluster": MemoryVault("cluster")}
     files = store_source(vaults["cluster"], ServerFilesSource(old))
     details: dict[str, Any] = {"datastore": "postgresql", "bootstrap": [bootstrap_key_for("of-the-cluster")]}

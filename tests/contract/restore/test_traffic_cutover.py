@@ -100,10 +100,8 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     shared = case.shared
     # Use this topology as if it came from the backup.
     case.context.topology = document
-    shared.provider, shared.desired = (
-        fast_provider(api),
-        old_cluster.requested_resources(document, restore_id="restore-1"),
-    )
+    shared.provider = fast_provider(api)
+    shared.desired = old_cluster.requested_resources(document, restore_id="restore-1")
     shared.provider.ensure_shared_resources(shared.desired)
     for machine in old_cluster.NODES:
         server = shared.ensure_server(machine)
@@ -201,7 +199,8 @@ def test_unjournaled_new_server_is_not_mistaken_for_the_old_cluster(
 def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     """Without Hetzner data in the backup, an old server must match by both name and address."""
     case = start_restore(api, tmp_path, port)
-    provider, desired = case.shared.provider, case.shared.desired
+    provider = case.shared.provider
+    desired = case.shared.desired
     (address, *_) = next(
         server.addresses for server in provider.old_server_statuses(desired) if server.name == "k3s-w1"
     )
@@ -261,7 +260,9 @@ def test_load_balancer_does_not_fail_while_the_ingress_controller_may_wait_for_i
     api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
 ) -> None:
     case = start_restore(api, tmp_path, port)
-    load, plan, machines.healthy = FakeStep(name="load", source="volumes/a/b"), case.context.plan, False
+    load = FakeStep(name="load", source="volumes/a/b")
+    plan = case.context.plan
+    machines.healthy = False
     case.context.plan = plan.replace(steps=(*plan.steps, load), background=(load.id,))
     assert case.run("balancer").addresses
     assert any("port 80 unhealthy" in warning for warning in case.texts("warning"))
@@ -281,7 +282,8 @@ def test_traffic_moves_although_a_site_has_no_data(
     api: HetznerStandIn, machines: MemoryBackend, tmp_path: Path, port: int
 ) -> None:
     case = start_restore(api, tmp_path, port)
-    case.results["load blog"], machines.healthy = GivenUp(sources=("database/blog",)), False
+    case.results["load blog"] = GivenUp(sources=("database/blog",))
+    machines.healthy = False
     with pytest.raises(RestoreFailed) as stopped:
         case.run("balancer")
     assert "--resume --accept-data-loss" in stopped.value.hint

@@ -54,7 +54,8 @@ pytestmark = pytest.mark.slow
 
 
 NODE = LocalNode("k3s-w1")
-VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
+VOLUME = "volumes/docfast/uploads"
+SERVER_FILES = "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
 
 
@@ -68,7 +69,8 @@ class FailingVault(MemoryVault):
     def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
         with super().open(name, path) as reader:
             content = reader.read(-1)
-        half, error = io.BytesIO(content[: len(content) // 2]), self.error
+        half = io.BytesIO(content[: len(content) // 2])
+        error = self.error
 
         def read(size: int) -> bytes:
             if (block := half.read(size)) or error is None:
@@ -116,7 +118,8 @@ class TwoVaultSite:
 
     def restore(self, *, stop: bool = False, from_vault: str = "") -> RestoreReport:
         """Execute or resume the plan; with ``stop``, fail after filling the volume."""
-        config, points = self.vaults.config, self.vaults.points()
+        config = self.vaults.config
+        points = self.vaults.points()
         points = points.from_vault(from_vault) if from_vault else points
         config = config.model_copy(update={"targets": {"new": Target()}})
         backups = make_backups(config, vaults=self.vaults, verifier=load_verifier(config), catalog=points)
@@ -173,7 +176,8 @@ def empty_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoV
         damaged_site = TwoVaultSite(tmp_path, Cluster(api, tmp_path), Vaults(tmp_path))
         damaged_site.cluster.bind()
         damaged_site.vaults.update(cluster=damaged_site.first, offsite=damaged_site.second)
-        config, vaults = damaged_site.vaults.config, cast("Any", damaged_site.vaults)
+        config = damaged_site.vaults.config
+        vaults = cast("Any", damaged_site.vaults)
         monkeypatch.setattr(
             "drkit.vault.site.open_site",
             lambda _, **__: Site(config, vaults, load_verifier(config), tmp_path),
@@ -225,7 +229,8 @@ def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaul
 
 def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> None:
     """The error is transient if one of its causes is."""
-    damaged_site.first.error, damaged_site.second.error = VaultConnectionLost, VerificationFailed
+    damaged_site.first.error = VaultConnectionLost
+    damaged_site.second.error = VerificationFailed
     error = damaged_site.run("extract", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
     assert (error["message"], error["transient"]) == ("vault cluster failed\nvault offsite failed", True)
     assert not list((damaged_site.directory / "out").iterdir())

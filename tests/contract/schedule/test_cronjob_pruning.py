@@ -23,7 +23,9 @@ from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
 
 START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
-CLUSTER, DATABASES, PRUNE = "backup-cluster", "backup-databases", "prune"
+CLUSTER = "backup-cluster"
+DATABASES = "backup-databases"
+PRUNE = "prune"
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,8 @@ WRAPPER = [sys.executable, "-I", "-S", ssh_wrapper.__file__]
 
 
 def test_ssh_starts_only_once_the_shared_connection_is_ready(tmp_path: Path) -> None:
-    lock, started = tmp_path / "connecting", tmp_path / "started"
+    lock = tmp_path / "connecting"
+    started = tmp_path / "started"
     with lock.open("wb") as connecting:
         fcntl.flock(connecting, fcntl.LOCK_EX)
         wrapper = subprocess.Popen([*WRAPPER, str(lock), "", "touch", str(started)])

@@ -19,7 +19,8 @@ from tests.support.volume_site import VolumeSite, contents, mounted
 pytestmark = pytest.mark.slow
 
 CREATE = "CREATE TABLE notes (body); INSERT INTO notes VALUES ('backup');"
-WAL, CHECKPOINT = "PRAGMA journal_mode = WAL;", "PRAGMA wal_checkpoint(TRUNCATE);"
+WAL = "PRAGMA journal_mode = WAL;"
+CHECKPOINT = "PRAGMA wal_checkpoint(TRUNCATE);"
 UPDATE = "UPDATE notes SET body = 'live';"
 UNFINISHED = "PRAGMA cache_size = 1; BEGIN; UPDATE notes SET body = randomblob(200000);"
 

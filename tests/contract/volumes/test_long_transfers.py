@@ -137,7 +137,8 @@ def test_long_transfer_blocks_neither_a_restore_nor_other_sources(
     (direct.root / "old").write_text("of yesterday")
     direct.back_up()
     fill(direct.root, 1, 20 * MB)
-    is_held, may_continue = threading.Event(), threading.Event()
+    is_held = threading.Event()
+    may_continue = threading.Event()
     proxy.on_limit = lambda: (is_held.set(), may_continue.wait(120))  # type: ignore[func-returns-value]
     proxy.cut_after(5 * MB)
     monkeypatch.setattr(backup, "FIRST_INTERIM_SECONDS", 0)

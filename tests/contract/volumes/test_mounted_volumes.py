@@ -49,7 +49,9 @@ class KubeletNode(DirectoryNode):
 
     def __init__(self, root: Path, cluster: Cluster) -> None:
         super().__init__(root, {})
-        self.cluster, self.kubelet_root, self.unmounted = cluster, "/var/lib/kubelet", set[str]()
+        self.cluster = cluster
+        self.kubelet_root = "/var/lib/kubelet"
+        self.unmounted = set[str]()
         self.on_attach: Callable[[], object] = lambda: None
         cluster.claim["metadata"]["uid"] = "claim-uid"
         cluster.bind()
@@ -64,7 +66,8 @@ class KubeletNode(DirectoryNode):
 
     def use(self, spec: Object, directory: str) -> None:
         (volume,) = self.cluster.api.objects[VOLUMES.path]
-        volume["spec"], self._directory = {**spec, "claimRef": volume["spec"]["claimRef"]}, directory
+        volume["spec"] = {**spec, "claimRef": volume["spec"]["claimRef"]}
+        self._directory = directory
 
     def start_pod(self, name: str) -> None:
         volumes = [{"name": "files", "persistentVolumeClaim": {"claimName": "uploads"}}]

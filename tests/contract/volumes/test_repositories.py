@@ -23,7 +23,8 @@ from drkit.vault.points.archive_names import new_point_id
 from tests.support.clocks import ManualClock
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 
-NOW, DAY = datetime(2026, 3, 1, tzinfo=UTC), timedelta(days=1)
+NOW = datetime(2026, 3, 1, tzinfo=UTC)
+DAY = timedelta(days=1)
 
 
 def problems(site: VolumeSite, point: str = "", *, deep: bool = False) -> str:
@@ -97,7 +98,8 @@ def test_lost_segment_is_damage_until_it_is_back(site: VolumeSite, monkeypatch: 
 def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
     for number in range(200):
         (site.root / str(number)).write_bytes(os.urandom(10_000))
-    entry, vault = site.back_up(), site.site.vaults["cluster"]
+    entry = site.back_up()
+    vault = site.site.vaults["cluster"]
     with PlainReporter().task("") as task:
         shares = [RepositoryShare(start, size) for start, size in ((0, 1), (0.75, 0.5), (0.25, 0.5))]
         whole, *halves = (kind_of(entry).read_share(vault, [entry], share, task).bytes for share in shares)
@@ -108,12 +110,16 @@ def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
 
 
 def test_shares_of_irregular_runs_leave_no_gap() -> None:
-    cycle, last, covered = 28 * DAY.total_seconds(), None, 0.0
+    cycle = 28 * DAY.total_seconds()
+    last = None
+    covered = 0.0
     end = due_share(None, NOW, cycle, 10**12).start
     for days in (0, 1, 1.5, 9, 27):
         share = due_share(last, NOW + days * DAY, cycle, 10**12)
         assert share.start == pytest.approx(end)
-        last, end, covered = NOW + days * DAY, (share.start + share.share) % 1, covered + share.share
+        last = NOW + days * DAY
+        end = (share.start + share.share) % 1
+        covered = covered + share.share
     assert covered == pytest.approx(1)
 
 

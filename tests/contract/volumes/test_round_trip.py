@@ -31,7 +31,8 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners 
 def test_volume_is_restored_with_links_holes_and_metadata(request: pytest.FixtureRequest, route: str) -> None:
     site: VolumeSite = request.getfixturevalue(route)
     create_unusual_files(site.root)
-    before, entry = snapshot(site.root), site.back_up()
+    before = snapshot(site.root)
+    entry = site.back_up()
     assert (entry.details["files"], entry.details["warnings"]) == (8, [])
     assert entry.added < 1_000_000 < 2**31 < entry.size
     site.cluster.path = site.directory / "new volume"

@@ -21,7 +21,8 @@ def field(number: int, value: bytes) -> bytes:
 
 
 def decode(message: bytes) -> dict[int, bytes]:
-    stream, fields = iter(message), {}
+    stream = iter(message)
+    fields = {}
     for tag in stream:
         number = 0
         for position, byte in enumerate(stream):
@@ -62,11 +63,13 @@ class GrpcHandler(socketserver.BaseRequestHandler):
             for event in connection.receive_data(data):
                 match type(event).__name__:
                     case "RequestReceived":
-                        method, body = dict(event.headers)[b":path"].rpartition(b"/")[2], b""
+                        method = dict(event.headers)[b":path"].rpartition(b"/")[2]
+                        body = b""
                     case "DataReceived":
                         body += event.data
                     case "StreamEnded":
-                        reply, stream = call(method, decode(body[5:])), event.stream_id
+                        reply = call(method, decode(body[5:]))
+                        stream = event.stream_id
                         connection.send_headers(stream, [(":status", "200"), ("content-type", "application/grpc")])
                         connection.send_data(stream, len(reply).to_bytes(5, "big") + reply)
                         connection.send_headers(stream, [("grpc-status", "0")], end_stream=True)

@@ -62,7 +62,8 @@ def _find_object(objects: Any, namespace: str, name: str) -> dict[str, Any] | No
 
 
 def _apply(snapshot: SampleCluster, patch: Mapping[str, Any]) -> SampleCluster:
-    kind, meta = KINDS[patch["kind"]], patch["metadata"]
+    kind = KINDS[patch["kind"]]
+    meta = patch["metadata"]
     old = _find_object(snapshot.objects(kind), meta.get("namespace", ""), meta["name"])
     if old is None:
         assert patch["kind"] == "PodDisruptionBudget", f"{patch} targets a missing object"

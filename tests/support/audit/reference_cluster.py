@@ -16,12 +16,14 @@ from tests.support.cluster_views import views_of
 
 Objects = dict[str, list[dict[str, Any]]]
 NOW = datetime(2026, 3, 1, 4, 0, tzinfo=UTC)
-SERVERS, AGENTS = ("k3s-mgr",), ("k3s-w1", "k3s-w2")
+SERVERS = ("k3s-mgr",)
+AGENTS = ("k3s-w1", "k3s-w2")
 FAST_EVICTION = [
     {"key": f"node.kubernetes.io/{lost}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 10}
     for lost in ("not-ready", "unreachable")
 ]
-POLICIES, PLANS = "networkpolicies.networking.k8s.io", "plans.upgrade.cattle.io"
+POLICIES = "networkpolicies.networking.k8s.io"
+PLANS = "plans.upgrade.cattle.io"
 
 
 def node(name: str, address: str, *, server: bool = False, etcd: bool = False, args: str = "") -> dict[str, Any]:
@@ -128,7 +130,8 @@ def pod(namespace: str, name: str, node_name: str, labels: Mapping[str, str]) ->
 
 def pods(owner: dict[str, Any], *node_names: str) -> list[dict[str, Any]]:
     """Return one Pod of the workload for each given node."""
-    labels, meta = owner["spec"]["template"]["metadata"]["labels"], owner["metadata"]
+    labels = owner["spec"]["template"]["metadata"]["labels"]
+    meta = owner["metadata"]
     return [
         pod(meta["namespace"], f"{meta['name']}-{node_name}{n}", node_name, labels)
         for n, node_name in enumerate(node_names)
@@ -331,7 +334,8 @@ def snapshot(
     **fields: Any,
 ) -> SampleCluster:
     """Return the reference cluster with changes applied to its objects and its Hetzner project."""
-    listed, project = reference(), hetzner()
+    listed = reference()
+    project = hetzner()
     change(listed)
     change_project(project)
     objects = {kind: tuple(items) for kind, items in listed.items()}

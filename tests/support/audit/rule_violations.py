@@ -37,9 +37,13 @@ from tests.support.audit.cluster_changes import (
 from tests.support.audit.reference_cluster import NOW, PLANS, POLICIES, budget, claim, node, pods, upgrade_plan, volume
 
 OPERATOR = "cnpg-controller-manager"
-SERVER, AGENT = "Node k3s-mgr", "Node k3s-w1"
-APP, DNS = "Deployment docfast/docfast", "Deployment kube-system/coredns"
-LB, DB, POOLER = "load balancer k3s-lb", "Cluster postgres/main-db", "Pooler postgres/main-db-pooler"
+SERVER = "Node k3s-mgr"
+AGENT = "Node k3s-w1"
+APP = "Deployment docfast/docfast"
+DNS = "Deployment kube-system/coredns"
+LB = "load balancer k3s-lb"
+DB = "Cluster postgres/main-db"
+POOLER = "Pooler postgres/main-db-pooler"
 GB = 1024**3
 REPLICA_DRIFT = ObjectChange("apps/deployments", "a", "b", CHANGED, (FieldChange("spec.replicas", CHANGED, "1", "3"),))
 CERTIFICATE = "k3s-mgr: tls/etcd/client.crt"

@@ -32,7 +32,8 @@ RUN = "20261122T024500Z-worker-with-primary-down"
 SCENARIO = "worker-with-primary-down"
 TITLE = "EXAMPLE, made-up figures: the worker with the PostgreSQL primary loses power"
 LENGTH = 150.0
-FAULT, REVERTED = 30.0, 95.0
+FAULT = 30.0
+REVERTED = 95.0
 
 PAGE = Probe(
     name="page/docfast.example",
@@ -158,7 +159,9 @@ def _outages(probe: Probe, requests: list[ProbeResult]) -> tuple[Outage, ...]:
     first, end = _OUTAGES[probe.name]
     within = [request for request in requests if first - 1e-6 <= request.due < end - 1e-6]
     failed = [request for request in within if request.outcome != OK]
-    failures, sent, flapped = (len(failed), len(within), len(within) - len(failed))
+    failures = len(failed)
+    sent = len(within)
+    flapped = len(within) - len(failed)
     return (
         Outage(
             first_failure=first,
@@ -284,6 +287,7 @@ def nightly_verdicts() -> list[Verdict]:
         worst = max(measured.beyond or 0.0 for measured in series[:2])
         outcome = EXCEEDED if worst > 0 and verdict.outcome == PASSED else verdict.outcome
         day = f"202611{night + 10:02}T024500Z"
-        run, started = f"{day}-{SCENARIO}", parse_timestamp(f"2026-11-{night + 10:02}T02:45:00.000Z")
+        run = f"{day}-{SCENARIO}"
+        started = parse_timestamp(f"2026-11-{night + 10:02}T02:45:00.000Z")
         verdicts.append(verdict.replace(run=run, started=started, outcome=outcome, series=tuple(series)))
     return verdicts

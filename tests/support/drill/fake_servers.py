@@ -15,7 +15,10 @@ import dns.rrset
 
 Handler = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
-HEALTHY, ERROR, TRUNCATED, SILENT = "answers", "error", "half", "silent"
+HEALTHY = "answers"
+ERROR = "error"
+TRUNCATED = "half"
+SILENT = "silent"
 """Server modes: respond normally, return an error, close in mid-response, accept but never respond."""
 
 
@@ -28,8 +31,11 @@ class Target:
     """
 
     def __init__(self, handler: Handler, context: ssl.SSLContext | None = None) -> None:
-        self.mode, self.port, self.connections = HEALTHY, 0, 0
-        self._handler, self._context = handler, context
+        self.mode = HEALTHY
+        self.port = 0
+        self.connections = 0
+        self._handler = handler
+        self._context = context
         self._server: asyncio.Server | None = None
         self._open: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()

@@ -54,12 +54,16 @@ from drkit.drill.resolved_scenario import (
     RequestPath,
 )
 
-OLD_PRIMARY, NEW_PRIMARY = "postgres/main-db-1", "postgres/main-db-2"
-OLD_SERVER, NEW_SERVER = "10.42.1.5", "10.42.2.7"
+OLD_PRIMARY = "postgres/main-db-1"
+NEW_PRIMARY = "postgres/main-db-2"
+OLD_SERVER = "10.42.1.5"
+NEW_SERVER = "10.42.2.7"
 WORKER = "k3s-w1"
 LATENCY = 0.02
 """The response time of a successful request, in seconds."""
-_APP, _DNS, _DATABASE = (Ref("docfast", "docfast"),), (Ref("kube-system", "coredns"),), (Ref("postgres", "main-db"),)
+_APP = (Ref("docfast", "docfast"),)
+_DNS = (Ref("kube-system", "coredns"),)
+_DATABASE = (Ref("postgres", "main-db"),)
 _SQL = RequestPath(
     services=(Ref("postgres", "main-db-pooler"), Ref("postgres", "main-db-rw")),
     workloads=(Ref("postgres", "main-db-pooler"), *_DATABASE),
@@ -260,7 +264,8 @@ class RecordBuilder:
         return path
 
     def _phases(self) -> list[FaultPhase]:
-        sent, undone = self.fault_at, self.reverted_at
+        sent = self.fault_at
+        undone = self.reverted_at
         return [
             FaultPhase(sent - 1, 0, record.ARMED, "timer drkit-undo on k3s-mgr"),
             FaultPhase(sent, 0, record.SENT),

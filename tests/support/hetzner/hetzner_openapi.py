@@ -48,7 +48,8 @@ def recorded() -> Iterator[list[Exchange]]:
     """Record the traffic of all stand-ins in this process."""
     exchanges: list[Exchange] = []
     pending: dict[_Handler, Exchange] = {}
-    read, dispatch = _Handler._body, _Handler._dispatch  # all traffic passes through these two
+    read = _Handler._body
+    dispatch = _Handler._dispatch  # all traffic passes through these two
 
     def record_request(handler: Any) -> Any:
         body = read(handler)
@@ -62,7 +63,8 @@ def recorded() -> Iterator[list[Exchange]]:
         try:
             exchange.status, exchange.answer = dispatch(handler)
         except ErrorResponse as refused:
-            exchange.status, exchange.answer = refused.status, refused.document()
+            exchange.status = refused.status
+            exchange.answer = refused.document()
             raise
         finally:
             exchanges.append(exchange)
@@ -150,7 +152,8 @@ def _paths() -> Any:
 
 def _updated(schema: dict[str, Any]) -> dict[str, Any]:
     """Apply the changes that are newer than the document to a schema (https://docs.hetzner.cloud/changelog)."""
-    properties, required = schema.get("properties", {}), schema.get("required")
+    properties = schema.get("properties", {})
+    required = schema.get("required")
     number = {"type": "integer"}
     if not isinstance(required, list):
         return schema

@@ -63,8 +63,10 @@ class _Handler(BaseHTTPRequestHandler):
         key = collection
         if rest:
             zone = next(item for item in listed if str(item["id"]) == rest[0])
-            listed, key = zone["rrsets"], rest[1]
-        page, size = query["page"], query["per_page"]
+            listed = zone["rrsets"]
+            key = rest[1]
+        page = query["page"]
+        size = query["per_page"]
         next_page = page + 1 if page * size < len(listed) else None
         items = [{name: value for name, value in item.items() if name != "rrsets"} for item in listed]
         pagination = {"page": page, "per_page": size, "next_page": next_page, "total_entries": len(listed)}

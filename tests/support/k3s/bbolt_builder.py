@@ -34,7 +34,8 @@ def pair(key: bytes, value: bytes = b"") -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    low, high = number & 0x7F, number >> 7
+    low = number & 0x7F
+    high = number >> 7
     return bytes([low | 0x80]) + _varint(high) if high else bytes([low])
 
 
@@ -49,7 +50,8 @@ def snapshot(content: bytes) -> bytes:
 
 
 def _leaf(number: int, elements: Sequence[tuple[int, bytes, bytes]]) -> bytes:
-    head, body = b"", b""
+    head = b""
+    body = b""
     for index, (flags, key, value) in enumerate(elements):
         position = (len(elements) - index) * 16 + len(body)
         head += struct.pack("<IIII", flags, position, len(key), len(value))
@@ -64,7 +66,8 @@ def _page(number: int, flags: int, count: int, content: bytes) -> bytes:
 
 class _DatabaseWriter:
     def __init__(self, shape: Layout, random: Random) -> None:
-        self._shape, self._random = shape, random
+        self._shape = shape
+        self._random = random
         self._next = 2
         self._pages: dict[int, bytes] = {}
 
@@ -123,7 +126,8 @@ class _DatabaseWriter:
 
 
 def _branch(number: int, children: Sequence[tuple[bytes, int]]) -> bytes:
-    head, body = b"", b""
+    head = b""
+    body = b""
     for index, (key, child) in enumerate(children):
         position = (len(children) - index) * 16 + len(body)
         head += struct.pack("<IIQ", position, len(key), child)

@@ -96,7 +96,8 @@ class MemoryObjects:
             return 400, JSON, failure(400, "the name of the object does not match the name on the URL")
         current = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
         if self.fields is not None:
-            manager, persist = query["fieldManager"], query.get("dryRun") != "All"
+            manager = query["fieldManager"]
+            persist = query.get("dryRun") != "All"
             merged = self.fields.apply((kind.path, *key), current, applied, manager, "force" in query, persist=persist)
             if isinstance(merged, list):
                 return 409, JSON, {**failure(409, "Apply failed with conflicts"), "details": {"causes": merged}}

@@ -58,5 +58,6 @@ def _covers(grant: ApiPermission, required: ApiPermission) -> bool:
     if grant.path or required.path:
         star = grant.path.endswith("*") and required.path.startswith(grant.path[:-1])
         return bool(grant.path and required.path) and (star or grant.path == required.path)
-    group, plural = grant.group in {"*", required.group}, grant.resource in {"*", required.resource}
+    group = grant.group in {"*", required.group}
+    plural = grant.resource in {"*", required.resource}
     return group and plural and grant.namespace in {"", required.namespace}

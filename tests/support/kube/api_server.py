@@ -335,7 +335,8 @@ class _Handler(BaseHTTPRequestHandler):
         content = json.dumps(document).encode()
         headers = {"Content-Type": kind}
         if "gzip" in self.headers.get("Accept-Encoding", ""):
-            content, headers = gzip.compress(content, 1), {**headers, "Content-Encoding": "gzip"}
+            content = gzip.compress(content, 1)
+            headers = {**headers, "Content-Encoding": "gzip"}
         self._send(status, headers, content, None if fault is None else fault.cut_after)
 
     def _watch(self, path: str, namespace: str | None) -> None:

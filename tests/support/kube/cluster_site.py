@@ -27,7 +27,8 @@ class ClusterSite:
     """A cluster and its vault."""
 
     def __init__(self, directory: Path, api: MemoryApi) -> None:
-        self.api, self.vault = api, MemoryVault("cluster")
+        self.api = api
+        self.vault = MemoryVault("cluster")
         settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
         self.config = Config(vaults={"cluster": settings}, signing_key=Secret(file=directory / "signing.key"))
 

@@ -27,14 +27,17 @@ from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.vault.verify_source import ContentReport, verify_source
 from tests.support.waiting import until
 
-PODS, SERVICES = resource("pods", "Pod"), resource("services", "Service")
+PODS = resource("pods", "Pod")
+SERVICES = resource("services", "Service")
 
 
 class CommandPod:
     """The API client of a cluster with the Deployment ``shop/db``, whose claim is mounted at ``directory``."""
 
     def __init__(self, memory: MemoryApi, directory: Path) -> None:
-        self.memory, self._client, self.scratch = memory, connect(memory.access), directory / "tmp"
+        self.memory = memory
+        self._client = connect(memory.access)
+        self.scratch = directory / "tmp"
         self.scratch.mkdir()
         self.env = {"PATH": os.environ["PATH"], "TMPDIR": str(self.scratch), "HOME": str(directory)}
         self.cut_after: int | None = None
@@ -66,7 +69,8 @@ class CommandPod:
     ) -> Iterator[LocalExecution]:
         """Start a program as the client and a container runtime do."""
         self.commands.append(argv)
-        command, pipe = argv if stdin else terminate_on_eof(argv), subprocess.PIPE
+        command = argv if stdin else terminate_on_eof(argv)
+        pipe = subprocess.PIPE
         with (
             tempfile.TemporaryFile() as errors,
             subprocess.Popen(

@@ -142,7 +142,8 @@ def postgres_server(
     """Run initdb and a server as the official image does, or with ``local="md5"`` as Bitnami's. Yield its directory."""
     use_programs(pod, bin_dir.parent)
     with TemporaryDirectory() as name:
-        directory, user = Path(name), "nobody" if os.geteuid() == 0 else None
+        directory = Path(name)
+        user = "nobody" if os.geteuid() == 0 else None
         directory.chmod(0o777)
         (directory / "password").write_text(f"{PASSWORD}\n")
         (directory / "password").chmod(0o644)

@@ -25,7 +25,8 @@ class LocalPod:
     """
 
     def __init__(self, postgres: LabPostgres, directory: Path) -> None:
-        self._postgres, self._directory = postgres, directory
+        self._postgres = postgres
+        self._directory = directory
         self.cut_after: int | None = None
         """Disconnect the next program that receives more than this many bytes."""
         self.cuts = 0
@@ -86,7 +87,9 @@ class LocalExecution:
     """A program that runs in a ``LocalPod``."""
 
     def __init__(self, pod: LocalPod, child: subprocess.Popen[bytes], errors: Any) -> None:
-        self._pod, self._child, self._errors = pod, child, errors
+        self._pod = pod
+        self._child = child
+        self._errors = errors
         self._written = 0
         self._lost = False
 

@@ -37,7 +37,8 @@ class CsiController:
     """Serves the volumes of a simulated project to one cluster at a time."""
 
     def __init__(self, lab: str, project: SimulatedProject) -> None:
-        self._lab, self._project = lab, project
+        self._lab = lab
+        self._project = project
         self._archives: dict[int, bytes] = {}
         self.volumes = project.resources["volumes"]
 
@@ -87,7 +88,8 @@ class CsiController:
     def _reconcile(self, api: KubeClient) -> None:
         volumes = {fields.name(volume): volume for volume in api.get(volume_claims.VOLUMES)["items"]}
         for claim in api.get(volume_claims.CLAIMS)["items"]:
-            annotations, name = fields.mapping(claim, "metadata", "annotations"), f"pvc-{claim['metadata']['uid']}"
+            annotations = fields.mapping(claim, "metadata", "annotations")
+            name = f"pvc-{claim['metadata']['uid']}"
             is_requested = annotations.get("volume.kubernetes.io/storage-provisioner") == DRIVER
             if (
                 is_requested
@@ -125,8 +127,10 @@ class CsiController:
         }
 
     def _attach_or_detach(self, api: KubeClient, attachment: Object, handle: int) -> None:
-        path, node = f"{ATTACHMENTS}/{fields.name(attachment)}", attachment["spec"]["nodeName"]
-        volume, server = self.volumes[handle], self.servers()[node]["id"]
+        path = f"{ATTACHMENTS}/{fields.name(attachment)}"
+        node = attachment["spec"]["nodeName"]
+        volume = self.volumes[handle]
+        server = self.servers()[node]["id"]
         if attachment["metadata"].get("deletionTimestamp"):
             if volume["server"] == server:
                 self.save(handle)

@@ -17,7 +17,10 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until
 
-PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
+PASSED = 0
+EXCEEDED = 20
+WRITES_LOST = 21
+INVALID = 22
 _MAX_ATTEMPTS = 3
 _SETTLED_SECONDS = 300.0
 
@@ -36,7 +39,8 @@ class DrillRunner:
     """A wrapper that runs ``drkit drill`` as the lab's user."""
 
     def __init__(self, lab: Lab, user: LabUser) -> None:
-        self.lab, self._user = lab, user
+        self.lab = lab
+        self._user = user
         self.chaos = Path(lab["config"]).parent / "chaos"
 
     def write_scenario(self, name: str, text: str) -> None:

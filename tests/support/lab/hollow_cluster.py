@@ -30,7 +30,8 @@ class HollowCluster:
     """Plays the kubelets: pods start at once, and heartbeats follow the files that a node had at its last restart."""
 
     def __init__(self, running: Plane, directory: Path, addresses: dict[str, str]) -> None:
-        self.plane, self.api = running, running.api
+        self.plane = running
+        self.api = running.api
         self.nodes = {name: DirectoryNode(directory / name, {"/srv/bin/systemctl": _SYSTEMCTL}) for name in NAMES}
         self.stopped = threading.Event()
         self._renewed = dict.fromkeys(NAMES, 0.0)

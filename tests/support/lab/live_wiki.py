@@ -46,7 +46,8 @@ def _object(version: str, kind: str, name: str, **body: Any) -> Object:
 
 def _definition(kind: str) -> Object:
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    plural, group = f"{kind.lower()}s", "postgresql.cnpg.io"
+    plural = f"{kind.lower()}s"
+    group = "postgresql.cnpg.io"
     version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
     spec = {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": [version]}
     return _object("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.{group}", spec=spec)
@@ -71,8 +72,12 @@ class LiveWiki:
     """``starts`` has the data that each pod of ``web`` found when it was started."""
 
     def __init__(self, directory: Path, cluster: Plane, postgres: LabPostgres) -> None:
-        self.directory, self.plane, self.api, self.postgres = directory, cluster, cluster.api, postgres
-        self.page, self.sqlite = directory / "pages/uploads/a.png", directory / "notes/app.db"
+        self.directory = directory
+        self.plane = cluster
+        self.api = cluster.api
+        self.postgres = postgres
+        self.page = directory / "pages/uploads/a.png"
+        self.sqlite = directory / "notes/app.db"
         self.starts: list[tuple[object, object]] = []
         self.vaults = {name: MemoryVault(name) for name in ("cluster", "databases")}
         settings = {
@@ -144,7 +149,8 @@ class LiveWiki:
                         self._start(pod)
 
     def _provision(self, claim: Object) -> None:
-        uid, path = claim["metadata"]["uid"], self.directory / fields.name(claim)
+        uid = claim["metadata"]["uid"]
+        path = self.directory / fields.name(claim)
         if claim["status"]["phase"] != "Pending" or get_if_exists(self.api, f"/api/v1/persistentvolumes/{uid}"):
             return
         shutil.rmtree(path, ignore_errors=True)
@@ -186,7 +192,8 @@ class LiveWiki:
 @contextmanager
 def live_wiki(directory: Path, lab_directory: Path) -> Iterator[LiveWiki]:
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
-        cluster, server = stack.enter_context(plane()), stack.enter_context(start_server(lab_directory))
+        cluster = stack.enter_context(plane())
+        server = stack.enter_context(start_server(lab_directory))
         patch.setattr(HttpApi, "execute", LocalPod(server.postgres, server.directory / "postgres").execute)
         for variable in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
             patch.setenv(variable, str(directory / variable))
@@ -194,7 +201,8 @@ def live_wiki(directory: Path, lab_directory: Path) -> Iterator[LiveWiki]:
         cluster.api.create("/api/v1/nodes", {"metadata": {"name": "k3s-w1"}, "status": status})
         cluster.make([_definition("Cluster"), _definition("Pooler")])
         cluster.kubectl("wait", "--for=condition=established", "crd", "--all")
-        wiki, stop = LiveWiki(directory, cluster, server.postgres), threading.Event()
+        wiki = LiveWiki(directory, cluster, server.postgres)
+        stop = threading.Event()
         thread = threading.Thread(target=wiki.reconcile, args=(stop,))
         thread.start()
         stack.callback(thread.join)

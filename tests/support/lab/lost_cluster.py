@@ -26,7 +26,8 @@ from tests.support.site import PASSPHRASE, CommandResult, Site, finish
 from tests.support.waiting import until
 
 Lab = dict[str, Any]
-NAMESPACE, CLUSTER = "postgres", "main-db"
+NAMESPACE = "postgres"
+CLUSTER = "main-db"
 DATABASE = f"{NAMESPACE}/{CLUSTER}"
 CUSTOM_ROLE = (
     "alter role docfast createdb; alter role docfast set statement_timeout = '77s'; grant pg_monitor to docfast"
@@ -234,7 +235,8 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     """Add data to the sample workload, back up the cluster and destroy its nodes."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(render_config(lab, []))
-    host, address = f"docfast.{lab['dns']['zone']}", lab["load_balancer"]["address"]
+    host = f"docfast.{lab['dns']['zone']}"
+    address = lab["load_balancer"]["address"]
     documents = {uuid.uuid4().hex: f"document {number}" for number in range(20)}
     for key, text in documents.items():
         until(lambda key=key, text=text: request_document(address, host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]

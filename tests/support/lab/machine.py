@@ -22,8 +22,10 @@ from tests.support.waiting import until
 
 LABEL = "drkit-tests.faults"
 NAME = "server-1"
-PEER, PEER_PORT = "10.99.0.2", 6443
-SMALL_DISK, SMALL_BYTES = "/mnt/small", 16 * 2**20
+PEER = "10.99.0.2"
+PEER_PORT = 6443
+SMALL_DISK = "/mnt/small"
+SMALL_BYTES = 16 * 2**20
 # Volumes below /sys/fs are not visible in other containers.
 _SETUP = f"""
 set -e
@@ -100,7 +102,8 @@ def boot_machine(engine: DockerClient, image: str, directory: Path) -> Iterator[
 
 
 def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
-    pid, address = str(os.getpid()), str(subnet[10])
+    pid = str(os.getpid())
+    address = str(subnet[10])
     name = f"drkit-test-faults-{pid}"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / "key")], check=True)
     server = node_container(

@@ -124,7 +124,8 @@ def reinstall_k3s(
 
 
 def _add_canal(cluster: SmallCluster, host: Container, interface: str, api: str, *, is_server: bool) -> None:
-    archive, programs = cluster.site.path / "flannel.tar", (("/flannel", compile_module(FLANNEL, print)["flannel"]),)
+    archive = cluster.site.path / "flannel.tar"
+    programs = (("/flannel", compile_module(FLANNEL, print)["flannel"]),)
     write_image_archive(StaticImage(_FLANNEL_IMAGE, programs, ("/flannel",)), archive, platform.machine())
     containers.upload_file(host, "/var/lib/rancher/k3s/agent/images/flannel.tar", archive)
     if is_server:

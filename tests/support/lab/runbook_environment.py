@@ -149,7 +149,8 @@ class RunbookLab:
     def write_documents(self, count: int) -> None:
         address = self.lab["load_balancer"]["address"]
         for number in range(count):
-            key, text = uuid.uuid4().hex, f"document {number}"
+            key = uuid.uuid4().hex
+            text = f"document {number}"
             until(lambda key=key, text=text: request_document(address, self.host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]
             self.documents[key] = text
 

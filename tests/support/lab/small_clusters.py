@@ -207,7 +207,8 @@ def on_spares(
     cluster: SmallCluster, servers: tuple[str, ...], agents: tuple[str, ...] = (), *, second_network: bool = False
 ) -> Iterator[RestoredCluster]:
     """Create spare machines as the restore target, optionally addressed on a second network."""
-    hosts, names = cluster.site.path / KNOWN_HOSTS, (*servers, *agents)
+    hosts = cluster.site.path / KNOWN_HOSTS
+    names = (*servers, *agents)
     with spare_machines(
         cluster.engine, cluster.topology, cluster.lab, hosts, names, workload=False
     ) as primary_addresses:
@@ -224,8 +225,10 @@ def on_spares(
 
 def attach_second_network(cluster: SmallCluster, names: tuple[str, ...], old_addresses: dict[str, str]) -> list[str]:
     """Add an interface to each machine, update known_hosts, and return the new addresses."""
-    label, hosts = {LABEL: cluster.lab["name"]}, cluster.site.path / KNOWN_HOSTS
-    networks, inside = cluster.engine.networks, docker_name(cluster.lab["name"], "inside")
+    label = {LABEL: cluster.lab["name"]}
+    hosts = cluster.site.path / KNOWN_HOSTS
+    networks = cluster.engine.networks
+    inside = docker_name(cluster.lab["name"], "inside")
     network = next(iter(networks.list([inside])), None) or networks.create(inside, labels=label)
     addresses = []
     for name in names:

@@ -60,7 +60,8 @@ spec:
 
 def restore_on_blank_machine(world: World, old: AdminMachine) -> AdminMachine:
     """Lose the servers and the owner's machine, and return the machine that has restored the cluster."""
-    bundle, key = old.read("/media/DRIVE/*"), old.read("/media/OTHER_DRIVE/*")
+    bundle = old.read("/media/DRIVE/*")
+    key = old.read("/media/OTHER_DRIVE/*")
     old.lose()
     world.lose_servers()
     machine = world.boot_machine()
@@ -97,7 +98,8 @@ class World:
         files = {".kube/config": self.lab["kubeconfig"], ".ssh/id_ed25519": ssh["key"]}
         for name, source in (files | {".ssh/known_hosts": ssh["known_hosts"]}).items():
             machine.write(name, Path(source).read_bytes())
-        box, keys = self.topology.first(ContainerRole.BOX).name, f"{BACKUP_ACCOUNT.home}/.ssh/authorized_keys"
+        box = self.topology.first(ContainerRole.BOX).name
+        keys = f"{BACKUP_ACCOUNT.home}/.ssh/authorized_keys"
         subprocess.check_output(
             ["docker", "exec", "-i", box, "tee", keys], input=Path(f"{ssh['key']}.pub").read_bytes()
         )
@@ -162,7 +164,8 @@ def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], st
     status, image = concurrently(
         lambda: user.run("up", "--agents", str(agents), "--workload", "--json", name=name).out, admin_image
     )
-    lab, topology = json.loads(status), running_lab.require_lab(engine, name)
+    lab = json.loads(status)
+    topology = running_lab.require_lab(engine, name)
     backend = ContainerBackend(engine, topology, PlainReporter(), workload_images(engine, lab))
     gateway = str(topology.subnet[1])
     try:

@@ -108,11 +108,9 @@ class Shop:
 
     def start_standby(self) -> LabPostgres:
         """Start a standby that receives nothing after its base backup."""
-        data, user, standby = (
-            self.home / "standby",
-            programs.unprivileged_user(),
-            replace(self.server, port=free_port()),
-        )
+        data = self.home / "standby"
+        user = programs.unprivileged_user()
+        standby = replace(self.server, port=free_port())
         with libpq_environment(self.server.dsn("shop")) as (env, _):
             argv = [str(standby.bin_dir / "pg_basebackup"), "-D", str(data), "-c", "fast", "--no-sync"]
             assert not process.run(argv, deadline=120, env={**env, "PGPASSWORD": standby.password}, user=user).status

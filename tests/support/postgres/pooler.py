@@ -24,7 +24,8 @@ class Pooler:
     """A pool that reuses the most recently released session first, as PgBouncer does."""
 
     def __init__(self, server: Dsn, *, by_transaction: bool) -> None:
-        self._server, self._by_transaction = server, by_transaction
+        self._server = server
+        self._by_transaction = by_transaction
         self._idle: list[socket.socket] = []
         self._connections: list[psycopg.Connection[tuple[object, ...]]] = []
 
@@ -102,7 +103,8 @@ def _relay_response(session: socket.socket, client: socket.socket) -> bytes:
 
 
 def _read_message(connection: socket.socket) -> tuple[bytes, bytes, bytes]:
-    kind, size = _read_exactly(connection, 1), _read_exactly(connection, 4)
+    kind = _read_exactly(connection, 1)
+    size = _read_exactly(connection, 4)
     return kind, size, _read_exactly(connection, int.from_bytes(size) - 4)
 
 

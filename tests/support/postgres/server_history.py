@@ -45,7 +45,8 @@ from tests.support.postgres import versions
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 
-PRIMARY, OLD_PRIMARY = "second", "first"
+PRIMARY = "second"
+OLD_PRIMARY = "first"
 """The hosts in the connection string. An old primary that comes back is tried first."""
 _SETTINGS = """listen_addresses = ''
 fsync = off
@@ -62,12 +63,15 @@ class ServerHistory:
     """Each database has a table ``items``. ``data`` is the primary's data directory."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.data, self.env = directory, directory, process.clean_environment()
+        self.directory = directory
+        self.data = directory
+        self.env = process.clean_environment()
         self.bin_dir = versions.bin_dir()
         self.vaults = {name: MemoryVault(name) for name in ("databases", "wal")}
         self.archiver: WalArchiver | None = None
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
-        self._user, self._numbers = programs.unprivileged_user(), itertools.count()
+        self._user = programs.unprivileged_user()
+        self._numbers = itertools.count()
         if self._user:
             shutil.chown(directory, self._user)
         self.run("mkdir", PRIMARY, OLD_PRIMARY)
@@ -118,7 +122,8 @@ class ServerHistory:
     def start(self, data: Path, host: str = PRIMARY) -> None:
         self.stop(OLD_PRIMARY)
         self.stop(host)
-        argv, log = [str(self.bin_dir / "postgres"), "-D", str(data), "-k", str(self.directory / host)], self.new_path()
+        argv = [str(self.bin_dir / "postgres"), "-D", str(data), "-k", str(self.directory / host)]
+        log = self.new_path()
         with log.open("wb") as output:
             self.servers[host] = process.spawn(argv, env=self.env, stdout=output, stderr=output, user=self._user)
         programs.wait_until_ready(self.dsn("postgres", host), self.servers[host], log)

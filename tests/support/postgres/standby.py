@@ -22,7 +22,8 @@ def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
     user = unprivileged_user()
     if user is not None:
         shutil.chown(home, user)
-    data, port = home / "data", free_port()
+    data = home / "data"
+    port = free_port()
     with libpq_environment(server.dsn("postgres")) as (_, descriptors):
         argv = [str(server.bin_dir / "pg_basebackup"), "-D", str(data), "-R", "--no-sync", "-c", "fast"]
         env = {

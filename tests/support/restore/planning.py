@@ -92,7 +92,8 @@ def plan_restore(
         config=settings, request=request, mode=mode, sources=backup.sources, points=backup.points, selected=selected
     )
     if mode.is_rebuild:
-        draft.topology, draft.cluster_backup = backup.topology, descriptor(NOON, []).replace(volumes=backup.volumes)
+        draft.topology = backup.topology
+        draft.cluster_backup = descriptor(NOON, []).replace(volumes=backup.volumes)
     plan = complete_draft(draft)
     return plan.replace(sources=tuple(PlannedSource(name, "", 0, 0) for name in dict.fromkeys(draft.used_sources)))
 

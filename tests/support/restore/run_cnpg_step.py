@@ -45,7 +45,9 @@ class RestoreSteps:
     def __init__(self, config: Path, cluster_name: str, restore: str) -> None:
         setup = open_site(config)
         namespace, _, name = cluster_name.partition("/")
-        self.cluster, self.restore, self.vaults = Ref(namespace, name), restore, setup.vaults
+        self.cluster = Ref(namespace, name)
+        self.restore = restore
+        self.vaults = setup.vaults
         kube = connect_cluster(setup.config.cluster)
         assert kube is not None
         self.kube: HttpApi = kube

@@ -154,7 +154,8 @@ def simulate_restore(
     """Simulate a restore to a target that configures only the provider."""
     plan, target = _plan_restore(nodes, document, datastore, mode)
     desired = resources_for_plan(plan, target, document, "restore-1", [_KEY])
-    steps, runner = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}, StepRunner(plan)
+    steps = {step.machine.name: step for step in plan.steps_of(WriteNodeFiles)}
+    runner = StepRunner(plan)
     for number, server in enumerate(desired.servers, 11):
         runner.results[server_step_id(server.node_name)] = _server_step_result(
             server, number, network=desired.network is not None

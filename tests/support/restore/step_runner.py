@@ -33,7 +33,9 @@ from drkit.vault.vault import Vault
 from tests.support.builders import verifier
 from tests.support.hetzner.old_cluster import RecordingReporter
 
-ETCD, MANIFESTS, PARTIAL = RestoreMode.ETCD, RestoreMode.MANIFESTS, RestoreMode.PARTIAL
+ETCD = RestoreMode.ETCD
+MANIFESTS = RestoreMode.MANIFESTS
+PARTIAL = RestoreMode.PARTIAL
 RESTORE_ID = "20260301t120000z-abc123"
 MACHINE = PlannedMachine(name="s1", role="server", old_node="s1")
 

@@ -12,7 +12,8 @@ from pathlib import Path
 from drkit.common.seccomp import SeccompFilter
 from drkit.service.schedule import systemd_unit
 
-ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM
+ALLOW = 0x7FFF0000
+DENY = 0x00050000 | errno.EPERM
 CLONE_NEWUSER = 0x10000000
 
 

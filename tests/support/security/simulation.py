@@ -50,7 +50,8 @@ class Simulation:
     """One vault with default retention. Backups and pruning run on different machines, as CronJobs do."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._directory, self._monkeypatch = directory, monkeypatch
+        self._directory = directory
+        self._monkeypatch = monkeypatch
         self.clock = ManualClock(NOON)
         self.vaults = {"databases": MemoryVault()}
         self.config = Config.model_validate(

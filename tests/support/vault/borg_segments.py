@@ -48,7 +48,8 @@ class Chunk:
 def chunks(repository: Path) -> Iterator[Chunk]:
     """Yield all objects in the order in which they were written."""
     for file in sorted(repository.glob("data/*/*"), key=lambda path: int(path.name)):
-        content, offset = file.read_bytes(), len(_MAGIC)
+        content = file.read_bytes()
+        offset = len(_MAGIC)
         while offset < len(content):
             _, size, tag = struct.unpack_from("<IIB", content, offset)
             if tag == _PUT:

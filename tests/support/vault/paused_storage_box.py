@@ -26,7 +26,8 @@ class PausableRepository:
     """The Borg repository at ``path`` in the Storage Box's container."""
 
     def __init__(self, container: str, path: str) -> None:
-        self._container, self._path = container, path
+        self._container = container
+        self._path = path
 
     @contextmanager
     def paused_mid_write(self) -> Iterator[None]:

@@ -38,7 +38,8 @@ class _Messages(PlainReporter):
 def verify_source(vault: Vault, entry: SourceEntry, **settings: Any) -> ContentReport:
     """Verify a source with these sections of the configuration."""
     config = Config.model_validate({"vaults": {"cluster": {"url": "unused", "passphrase": {"env": "X"}}}, **settings})
-    descriptor, messages = builders.descriptor(sources=[entry]), _Messages()
+    descriptor = builders.descriptor(sources=[entry])
+    messages = _Messages()
     with PlainReporter().task(entry.name) as task:
         call = VerifyCall(entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=messages, task=task)
         findings = list(kind_of(entry).verify(call))

@@ -12,7 +12,8 @@ from drkit.drill.scenario_files import bundled_dir
 from tests.support.audit.reference_cluster import hardened, snapshot
 from tests.support.drill import example
 
-WEAK, STRONG = evaluate_snapshot(snapshot(), "docfast"), evaluate_snapshot(hardened(), "docfast")
+WEAK = evaluate_snapshot(snapshot(), "docfast")
+STRONG = evaluate_snapshot(hardened(), "docfast")
 RULE = "balancer-checks-slow"
 
 

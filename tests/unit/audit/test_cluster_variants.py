@@ -200,8 +200,10 @@ def test_new_firewall_opens_load_balancer_destination_ports() -> None:
 
 def test_rotated_ca_does_not_expire_with_the_old_root() -> None:
     """k3s keeps the old root in the file for clients that trust nothing else yet."""
-    old, expires = Authority("old", NOW + timedelta(days=9)), NOW + timedelta(days=7000)
-    new, crossed = Authority("new", expires), Authority("new", expires, old)
+    old = Authority("old", NOW + timedelta(days=9))
+    expires = NOW + timedelta(days=7000)
+    new = Authority("new", expires)
+    crossed = Authority("new", expires, old)
     text = Authority("k3s-server-ca", expires, new).pem + new.pem + crossed.pem + old.pem
     (certificate,) = k3s_servers.parse_certificates("s1", {"tls/server-ca.crt": text})
     assert (certificate.kind, certificate.expires) == ("k3s-authority", expires)

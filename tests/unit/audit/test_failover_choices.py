@@ -85,9 +85,11 @@ def test_worker_can_be_drilled_without_postgresql() -> None:
 def test_autoscaled_replicas_and_recreated_pods_are_left_alone() -> None:
     def change(objects: Objects) -> None:
         app, dns, _ = objects["deployments.apps"]
-        app["spec"]["strategy"], dns["spec"]["replicas"] = {"type": "Recreate"}, 1
+        app["spec"]["strategy"] = {"type": "Recreate"}
+        dns["spec"]["replicas"] = 1
 
-    cluster, target = snapshot(change), {"scaleTargetRef": {"kind": "Deployment", "name": "coredns"}}
+    cluster = snapshot(change)
+    target = {"scaleTargetRef": {"kind": "Deployment", "name": "coredns"}}
     autoscalers = [AutoscalerView.of({"metadata": {"namespace": "kube-system"}, "spec": target})]
     tunings = tune_objects(cluster, PROFILES[-1], [route.workload for route in cluster.routes()], [])
     assert {(tuning.target.name, tuning.change) for tuning in tunings if find_objection(tuning, autoscalers)} == {

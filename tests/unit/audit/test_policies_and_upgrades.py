@@ -20,7 +20,8 @@ from tests.support.audit.reference_cluster import (
 )
 from tests.unit.audit.test_fixes import rule_findings
 
-OPEN, UPGRADE = "database-open-to-all-pods", "upgrade-takes-all-replicas"
+OPEN = "database-open-to-all-pods"
+UPGRADE = "upgrade-takes-all-replicas"
 
 
 @pytest.mark.parametrize(

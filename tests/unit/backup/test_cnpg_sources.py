@@ -24,7 +24,8 @@ class FakeKube:
 
     def __init__(self, *rows: str) -> None:
         self.rows = rows
-        self.silent, self.crashed = 0, 0
+        self.silent = 0
+        self.crashed = 0
         """The number of API requests and of database connections that will fail."""
         self.refusal = REFUSED
         self.state = "running"
@@ -67,7 +68,8 @@ def test_retries_are_bounded_and_limited_to_transient_errors() -> None:
     with pytest.raises(SourceFailed, match="has been replaced or restarted"):
         cnpg_databases.list_databases(cast("KubeClient", api), MAIN)
     assert api.crashed > 900
-    api.crashed, api.refusal = 1000, "FATAL: too many connections"
+    api.crashed = 1000
+    api.refusal = "FATAL: too many connections"
     with pytest.raises(SourceFailed, match="too many"):
         cnpg_databases.list_databases(cast("KubeClient", api), MAIN)
     assert api.crashed == 999

@@ -160,7 +160,9 @@ def hostile(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"x") -> 
     written = io.BytesIO()
     with tarfile.open(fileobj=written, mode="w:gz") as archive:
         entry = tarfile.TarInfo(name)
-        entry.type, entry.size, entry.linkname = kind, len(content), "/etc/passwd"
+        entry.type = kind
+        entry.size = len(content)
+        entry.linkname = "/etc/passwd"
         archive.addfile(entry, io.BytesIO(content))
     return written.getvalue()
 

@@ -10,7 +10,8 @@ from drkit.backup.known_problems import known_problems, merge_known_problems, up
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.findings import Finding, Severity
 
-OLD, NOW = parse_timestamp("2026-03-01T03:00:00Z"), parse_timestamp("2026-03-02T03:00:00Z")
+OLD = parse_timestamp("2026-03-01T03:00:00Z")
+NOW = parse_timestamp("2026-03-02T03:00:00Z")
 SHOP = Finding(subject="database/shop", message="the dump ends early")
 INTACT_VAULT = Finding(severity=Severity.OK, subject="vault databases", message="intact")
 VAULT = Finding(subject="vault databases", message="is damaged")

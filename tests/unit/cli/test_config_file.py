@@ -168,7 +168,9 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
     block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
     file = tmp_path / "drkit.yaml"
     file.write_text(render_config(discovered))
-    before, tried, end = load_config(file), 0, 0
+    before = load_config(file)
+    tried = 0
+    end = 0
     for number, line in enumerate(lines[:block]):
         key = line.removeprefix("# ").split(":")[0].strip()
         is_pair = key in {"provider", "token"} or "…" in line
@@ -192,7 +194,8 @@ def test_example_target_can_be_uncommented(tmp_path: Path) -> None:
 
 def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     jsonschema.Draft202012Validator.check_schema(config_schema())
-    validator, yaml = jsonschema.Draft202012Validator(config_schema()), YAML(typ="safe")
+    validator = jsonschema.Draft202012Validator(config_schema())
+    yaml = YAML(typ="safe")
     single = render_config(DiscoveredCluster(name="shop", database="shop"))
     short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
     shipped = (ROOT / "cronjobs/examples/values.yaml").read_text()

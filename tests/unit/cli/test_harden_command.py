@@ -185,7 +185,8 @@ def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path
         (result,) = ensure_manifests([node], found, api, dry_run=dry_run)
         return result
 
-    found, manifest = load_owned_addons(api_server, tmp_path), directory / "drkit-coredns.yaml"
+    found = load_owned_addons(api_server, tmp_path)
+    manifest = directory / "drkit-coredns.yaml"
     assert take_over(found, dry_run=True).state == DRIFTED
     assert not manifest.exists()
     assert take_over(found).state == APPLIED
@@ -208,7 +209,8 @@ def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path
 
 
 def test_object_missing_from_the_packaged_manifest_cannot_be_owned(api_server: MemoryApi, tmp_path: Path) -> None:
-    found, api = load_owned_addons(api_server, tmp_path), connect(api_server.access)
+    found = load_owned_addons(api_server, tmp_path)
+    api = connect(api_server.access)
     node, directory = custom_server(tmp_path)
     for text, message in (
         (COREDNS.replace("Deployment", "DaemonSet"), "Deployment kube-system coredns"),

@@ -14,7 +14,9 @@ from drkit.setup.discover import InitOptions
 def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    absent, broken, config = tmp_path / "absent", tmp_path / "broken", tmp_path / "drkit.yaml"
+    absent = tmp_path / "absent"
+    broken = tmp_path / "broken"
+    config = tmp_path / "drkit.yaml"
     broken.write_text("{}")
     answers = ["n", str(absent), str(broken), "", "~/.local/state/x/kubeconfig", "production", str(tmp_path / "vaults")]
     monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))

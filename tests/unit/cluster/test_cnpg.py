@@ -94,7 +94,9 @@ class FakePsql:
     def __init__(
         self, answer: Callable[[str], str], *, ends: bool = False, final_error: SourceFailed | None = None
     ) -> None:
-        self._answer, self._ends, self._final_error = answer, ends, final_error
+        self._answer = answer
+        self._ends = ends
+        self._final_error = final_error
         self._reading, self._writing = os.pipe()
 
     def fileno(self) -> int:

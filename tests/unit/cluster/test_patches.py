@@ -123,7 +123,8 @@ def set_field_manager(api_server: MemoryApi, manager: str, name: str = "coredns"
 
 
 def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> None:
-    declared, before = patches(replicas_patch()), deepcopy(api_server.objects)
+    declared = patches(replicas_patch())
+    before = deepcopy(api_server.objects)
     (found,) = check_patches(api, declared)
     assert (found.state, found.subject, found.fields) == (DRIFTED, "Deployment kube-system/coredns", ("spec.replicas",))
     assert api_server.objects == before
@@ -339,7 +340,8 @@ def test_guide_patches_apply_cleanly(api_server: MemoryApi, api: HttpApi, tmp_pa
 
 def test_revision_annotation_is_not_drift() -> None:
     """The Deployment controller updates the annotation right after a patch."""
-    before, counted = deployment("b", "a"), deployment("b", "a")
+    before = deployment("b", "a")
+    counted = deployment("b", "a")
     counted["metadata"]["annotations"] = {"deployment.kubernetes.io/revision": "2"}
     assert compute_drift(DEPLOYMENTS, before, counted) is None
     assert compute_drift(DEPLOYMENTS, counted, before) is None

@@ -230,7 +230,8 @@ def test_binary_file_is_rejected(tmp_path: Path) -> None:
 
 
 def test_search_order_is_option_working_directory_user_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    work, home = tmp_path / "work", tmp_path / "home"
+    work = tmp_path / "work"
+    home = tmp_path / "home"
     (home / "drkit").mkdir(parents=True)
     work.mkdir()
     monkeypatch.chdir(work)

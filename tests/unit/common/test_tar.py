@@ -39,7 +39,8 @@ def write(*contents: tuple[TarEntry, bytes]) -> bytes:
 def hostile(name: str, kind: bytes = tarfile.REGTYPE, target: str = "") -> bytes:
     """Return an archive with one unvalidated entry."""
     header = tarfile.TarInfo(name)
-    header.type, header.linkname = kind, target
+    header.type = kind
+    header.linkname = target
     return header.tobuf(tarfile.GNU_FORMAT) + bytes(1024)
 
 
@@ -121,7 +122,8 @@ def test_truncation_is_detected_and_corruption_yields_no_unsafe_path(data: st.Da
     length = data.draw(st.integers(0, len(intact) - 2 * 512 - 1))
     with pytest.raises(VerificationFailed):
         read(intact[:length])
-    at, bit = data.draw(st.integers(0, len(intact) - 1)), data.draw(st.integers(0, 7))
+    at = data.draw(st.integers(0, len(intact) - 1))
+    bit = data.draw(st.integers(0, 7))
     damaged = bytearray(intact)
     damaged[at] ^= 1 << bit
     try:
@@ -134,7 +136,8 @@ def test_truncation_is_detected_and_corruption_yields_no_unsafe_path(data: st.Da
 def test_oversized_header_is_rejected_before_reading() -> None:
     for kind in (tarfile.GNUTYPE_LONGNAME, tarfile.XHDTYPE, tarfile.XGLTYPE):
         header = tarfile.TarInfo("x")
-        header.type, header.size = kind, 8 << 30
+        header.type = kind
+        header.size = 8 << 30
         with pytest.raises(VerificationFailed, match="header of"):
             read(header.tobuf(tarfile.GNU_FORMAT))
 
@@ -142,7 +145,8 @@ def test_oversized_header_is_rejected_before_reading() -> None:
 @pytest.mark.parametrize("record", [b"9 path=x\n ", b"99 path=x\n", b"x path=x\n", b"0 =\n", b"3 a\n", b"-5 a=b\n"])
 def test_malformed_extended_header_is_rejected(record: bytes) -> None:
     header = tarfile.TarInfo("x")
-    header.type, header.size = tarfile.XHDTYPE, len(record)
+    header.type = tarfile.XHDTYPE
+    header.size = len(record)
     block = header.tobuf(tarfile.USTAR_FORMAT) + record.ljust(512, b"\0")
     with pytest.raises(VerificationFailed):
         read(block + hostile("a"))

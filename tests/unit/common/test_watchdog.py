@@ -47,7 +47,8 @@ def test_program_on_a_node_is_terminated(tmp_path: Path) -> None:
 
 
 def test_work_that_was_left_behind_starts_nothing() -> None:
-    released, errors = threading.Event(), []
+    released = threading.Event()
+    errors = []
 
     def work() -> None:
         released.wait()

@@ -60,7 +60,8 @@ def test_packet_counters_are_summed() -> None:
 
 
 def test_client_is_blocked_from_its_most_used_server() -> None:
-    first, second = [("10.0.0.2", 6443)], [("10.0.0.3", 6443), ("fd00::3", 6443)]
+    first = [("10.0.0.2", 6443)]
+    second = [("10.0.0.3", 6443), ("fd00::3", 6443)]
     peers = "10.0.0.2:6443\n[::ffff:10.0.0.3]:6443\n[fd00::3]:6443\n10.0.0.2:22\n*:*\n"
     assert most_used_server([first, second], peers) == second
     assert most_used_server([first, second], "") == first
@@ -157,7 +158,8 @@ def test_irreversible_upgrade_is_refused(new_version: str, message: str) -> None
 
 def test_new_k3s_binary_is_checked_on_node_before_arming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The revert timer includes the time for copying the binary to all nodes."""
-    current, newer = tmp_path / "k3s", tmp_path / "k3s-later"
+    current = tmp_path / "k3s"
+    newer = tmp_path / "k3s-later"
     for path, version in ((current, "1.34.4"), (newer, "1.35.1")):
         path.write_text(f"#!/bin/sh\necho 'k3s version v{version}+k3s1 (abc)'\n")
         path.chmod(0o755)

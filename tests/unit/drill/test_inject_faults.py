@@ -186,7 +186,8 @@ def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
 
 def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
     """The fault may have taken effect before the error."""
-    fault, next_fault = FakeFault(failing_step="inject"), FakeFault()
+    fault = FakeFault(failing_step="inject")
+    next_fault = FakeFault()
     recorder = Recorder(tmp_path / "record", 0.0)
     injector = FaultInjector([fault, next_fault], [INJECTION, INJECTION], recorder, no_node_problems)
     injector.start()
@@ -303,7 +304,8 @@ def test_failed_revert_is_reported(tmp_path: Path) -> None:
 
 
 def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    reverting, interrupted = threading.Event(), threading.Event()
+    reverting = threading.Event()
+    interrupted = threading.Event()
 
     class Slow(FakeFault):
         def revert(self) -> str:

@@ -107,7 +107,9 @@ def test_exactly_one_concurrent_attempt_wins(api_server: MemoryApi, *, lease_exi
         put_foreign_lease(api_server)
     api = connect(api_server.access, FAIL_FAST_LIMITS)
     barrier = threading.Barrier(6)
-    stop, holders, max_holders = threading.Event(), [0], [0]
+    stop = threading.Event()
+    holders = [0]
+    max_holders = [0]
     lock = threading.Lock()
 
     def attempt() -> str:

@@ -85,7 +85,8 @@ class FakeCluster:
         stop = threading.Event()
 
         def probe_loop() -> None:
-            start, number = recorder.at(), 0
+            start = recorder.at()
+            number = 0
             while not stop.wait(EVERY):
                 due = start + number * EVERY
                 outcome = FAILED if self.broken or self.fault.on else OK

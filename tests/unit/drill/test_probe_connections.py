@@ -81,7 +81,8 @@ def test_probe_address_overrides_ingress_address_which_overrides_dns() -> None:
 
 def test_internal_services_share_tunnels_through_unaffected_node() -> None:
     tunnels = TunnelPool()
-    read, write = probe("sql-read", **SQL), probe("sql-write", **SQL)
+    read = probe("sql-read", **SQL)
+    write = probe("sql-write", **SQL)
     dns = probe("dns", service="kube-system/kube-dns", address="10.43.0.10:53", host="kubernetes.default")
     connections: list[Any] = [
         config.request for config in connect_probes([read, write, dns], cluster_access(), tunnels)

@@ -41,7 +41,8 @@ class Backend(socketserver.ThreadingTCPServer):
     daemon_threads = True
 
     def __init__(self, turns: str) -> None:
-        self.turns, self.connections = turns, 0
+        self.turns = turns
+        self.connections = 0
         super().__init__(("127.0.0.1", 0), _Handler)
 
 

@@ -13,7 +13,8 @@ from tests.support.audit.cluster_changes import config_map
 from tests.support.audit.reference_cluster import Objects, reference
 from tests.support.cluster_views import snapshot_of
 
-DATABASE, POOLER = Ref("postgres", "main-db"), Ref("postgres", "main-db-pooler")
+DATABASE = Ref("postgres", "main-db")
+POOLER = Ref("postgres", "main-db-pooler")
 
 
 URI = "postgresql://docfast:secret@main-db-pooler.postgres:5432/docfast"

@@ -63,7 +63,8 @@ def _load_error(directory: Path, text: str) -> str:
 
 def test_omitted_keys_have_defaults(tmp_path: Path) -> None:
     scenario = load_scenario(_write(tmp_path, MINIMAL))
-    (probe,), (fault,) = scenario.probes, scenario.faults
+    (probe,) = scenario.probes
+    (fault,) = scenario.faults
     assert isinstance(probe, SqlWriteProbeSpec)
     assert (probe.every, probe.timeout, probe.window, probe.session) == (0.2, 2.0, 15.0, True)
     assert probe.through is None

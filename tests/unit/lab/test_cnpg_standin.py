@@ -176,7 +176,8 @@ def test_client_certificate_names_the_role_and_is_signed_by_the_ca() -> None:
 
 def test_pooler_is_integrated_only_if_its_secret_is_missing_or_the_clusters() -> None:
     """Any other Secret of that name is the user's."""
-    poolers, reference = [{"spec": {"cluster": {"name": "main-db"}}}], owner_reference(cluster())
+    poolers = [{"spec": {"cluster": {"name": "main-db"}}}]
+    reference = owner_reference(cluster())
     assert pooler.is_integrated("main-db", poolers, None)
     assert not pooler.is_integrated("other", poolers, None)
     assert pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": [reference]}})
@@ -201,7 +202,8 @@ def test_primary_lease_follows_patronis_lock() -> None:
 
 
 def test_lease_is_awaited_from_the_moment_the_primary_is_not_ready() -> None:
-    waits, replica = LeaseWaits(), {"main-db-2": pod("replica")}
+    waits = LeaseWaits()
+    replica = {"main-db-2": pod("replica")}
     healthy = ObservedInstances({"main-db-1": pod("primary"), **replica}, BOTH, "main-db-1", 2)
     killed = ObservedInstances(replica, BOTH, "main-db-1", 2)
     assert waits.remaining(cluster(), healthy, "renewed", 0) is None

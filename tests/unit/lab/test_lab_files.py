@@ -194,7 +194,8 @@ def test_unreachable_docker_engine_is_reported(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_lab_is_up_only_with_all_containers_nodes_and_configuration(tmp_path: Path) -> None:
-    lab, lab_files = make_lab(), LabFiles(tmp_path)
+    lab = make_lab()
+    lab_files = LabFiles(tmp_path)
     running = {container.name: "running" for container in lab.containers}
     ready = ["server-1", "agent-1", "agent-2"]
     assert describe_lab(lab, running, ready, None, lab_files)["state"] == "incomplete"
@@ -209,7 +210,8 @@ def test_lab_is_up_only_with_all_containers_nodes_and_configuration(tmp_path: Pa
 
 
 def test_status_ends_with_the_next_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    lab, lab_files = make_lab(), LabFiles(tmp_path)
+    lab = make_lab()
+    lab_files = LabFiles(tmp_path)
     running = {container.name: "running" for container in lab.containers}
     lab_files.config.write_text("")
 

@@ -18,7 +18,8 @@ def test_steps_overlap_and_results_keep_their_order() -> None:
 
 def test_failure_does_not_wait_for_other_steps() -> None:
     """A failed build is reported while a slow one still runs."""
-    release, finished = threading.Event(), threading.Event()
+    release = threading.Event()
+    finished = threading.Event()
 
     def slow() -> None:
         release.wait(30)

@@ -64,7 +64,8 @@ def test_addresses_and_volumes_are_unique(servers: int, agents: int, datastore: 
 
 
 def test_two_labs_share_no_names() -> None:
-    first, second = plan_topology(LabSpec("a"), SUBNET), plan_topology(LabSpec("a-b"), IPv4Network("10.211.8.0/24"))
+    first = plan_topology(LabSpec("a"), SUBNET)
+    second = plan_topology(LabSpec("a-b"), IPv4Network("10.211.8.0/24"))
     for left, right in itertools.product(first.containers, second.containers):
         assert left.name != right.name
         assert not set(left.volumes) & set(right.volumes)

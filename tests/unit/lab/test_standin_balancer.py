@@ -25,7 +25,8 @@ class Server(socketserver.ThreadingTCPServer):
 
     def __init__(self, name: bytes) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self.name, self.address = name, f"127.0.0.1:{self.server_address[1]}"
+        self.name = name
+        self.address = f"127.0.0.1:{self.server_address[1]}"
 
     def finish_request(self, request: socket.socket, _: object) -> None:  # type: ignore[override]
         """Keep the connection open until the client closes it."""

@@ -64,7 +64,8 @@ def test_image_contains_its_program_and_is_reproducible(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_bytes(b"\x7fELF")
     image = image_recipes.StaticImage("localhost/drkit-lab/x:1", (("/x", program),), ("/x",))
-    first, second = tmp_path / "first.tar", tmp_path / "second.tar"
+    first = tmp_path / "first.tar"
+    second = tmp_path / "second.tar"
     image_recipes.write_image_archive(image, first, "x86_64")
     image_recipes.write_image_archive(image, second, "x86_64")
     assert first.read_bytes() == second.read_bytes()

@@ -63,7 +63,8 @@ def test_storage_key_is_a_hash_of_the_token() -> None:
 
 
 def test_datastore_of_another_token_is_rejected() -> None:
-    own, other = bootstrap.storage_key("own"), bootstrap.storage_key("other")
+    own = bootstrap.storage_key("own")
+    other = bootstrap.storage_key("other")
     assert bootstrap.select_key([], "own") is None
     assert bootstrap.select_key([other, own], "own") == own
     with pytest.raises(FatalError, match="bootstrap data already found and encrypted with different token"):
@@ -100,7 +101,8 @@ def test_only_newer_files_conflict_with_the_datastore(content: bytes, age: int, 
 
 
 def test_node_password_is_stored_as_a_salted_hash() -> None:
-    first, second = node_state.hash_password("secret"), node_state.hash_password("secret")
+    first = node_state.hash_password("secret")
+    second = node_state.hash_password("secret")
     assert first != second
     assert first.startswith("$1:")
     assert node_state.password_matches("secret", first)

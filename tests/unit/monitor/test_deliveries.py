@@ -22,7 +22,9 @@ def configure(**notify: object) -> Config:
 
 
 def test_evidence_ages_is_renewed_and_belongs_to_one_url(monkeypatch: pytest.MonkeyPatch) -> None:
-    config, clock, both = configure(), Clock(), [NOTIFICATION, SWITCH]
+    config = configure()
+    clock = Clock()
+    both = [NOTIFICATION, SWITCH]
 
     def risks() -> list[str]:
         return [finding.subject for finding in assess_deliveries(config, clock.now())]

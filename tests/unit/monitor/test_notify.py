@@ -114,7 +114,9 @@ class NotifierHarness:
                 "notify": {"urls": [{"env": "NOTIFY_URL"}], "ping": {"backup": {"env": "PING_URL"}}, **notify},
             }
         )
-        self.clock, self.reporter, self._server = Clock(), Reporter(), server
+        self.clock = Clock()
+        self.reporter = Reporter()
+        self._server = server
 
     def new_notifier(self) -> Notifier:
         """Return a notifier as a newly started process would create it."""
@@ -403,6 +405,7 @@ def test_clock_set_back_causes_a_reminder() -> None:
 @pytest.mark.parametrize("third_status", [200, 403])
 def test_undelivered_alert_keeps_its_first_time(server: Sink, harness: NotifierHarness, third_status: int) -> None:
     for hour, status in enumerate((403, 403, third_status, 200)):
-        harness.clock.at, server.status = NOON + hour * HOUR, status
+        harness.clock.at = NOON + hour * HOUR
+        server.status = status
         harness.new_notifier()(event(JobChange.RECOVERY if hour == 3 else JobChange.FAILURE))
     assert "resolved after 3 h" in harness.messages()[-1]["message"]

@@ -329,7 +329,8 @@ def test_locked_vault_does_not_make_its_backups_look_stale() -> None:
 
 
 def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
-    configuration, file = config("billing"), tmp_path / "drkit.yaml"
+    configuration = config("billing")
+    file = tmp_path / "drkit.yaml"
     assert job_records.read_job_facts(configuration, file, NOON) == ()
     store = JobStore("docfast", TextLog())
     run = {"due": NOON, "started": NOON, "ended": NOON + HOUR, "seconds": 3600.0, "summary": "the box is away"}

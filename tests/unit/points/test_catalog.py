@@ -98,7 +98,8 @@ def test_archives_in_an_unreachable_vault_are_not_missing() -> None:
 
 def test_tampered_summary_is_reported_and_not_listed() -> None:
     store = Vaults()
-    good, bad = store.seal(NOON), store.seal(NOON - timedelta(hours=1))
+    good = store.seal(NOON)
+    bad = store.seal(NOON - timedelta(hours=1))
     store.comments["databases"][f"docfast.{bad}.point"] = "drkit1.AAAA.BBBB"
     catalog = store.catalog()
     assert [point.id for point in catalog.points] == [good]
@@ -119,7 +120,8 @@ def test_point_damaged_in_one_vault_is_read_from_the_other() -> None:
 
 def test_summary_under_another_points_name_is_rejected() -> None:
     store = Vaults()
-    old, new = store.seal(NOON - timedelta(hours=1)), builders.point_id(NOON)
+    old = store.seal(NOON - timedelta(hours=1))
+    new = builders.point_id(NOON)
     store.put("databases", f"docfast.{new}.point", store.comments["databases"][f"docfast.{old}.point"])
     catalog = store.catalog()
     assert [point.id for point in catalog.points] == [old]
@@ -230,7 +232,8 @@ def test_malformed_verification_record_is_ignored(comment: str) -> None:
 
 def test_forged_or_replayed_verification_is_ignored() -> None:
     store = Vaults()
-    point, other = store.seal(NOON), store.seal(NOON - timedelta(days=1))
+    point = store.seal(NOON)
+    other = store.seal(NOON - timedelta(days=1))
     record = Verification(at=parse_timestamp("2026-03-02T00:00:00Z"), level="restored")
     store.put(
         "databases",

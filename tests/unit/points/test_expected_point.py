@@ -18,7 +18,8 @@ BOTH = ("cluster", "databases")
 
 def test_unreachable_vault_passes_only_if_another_has_its_sources() -> None:
     vaults = Vaults()
-    copied, divided = vaults.seal_twice(OK, OK).id, vaults.seal(NOON + timedelta(days=1), BOTH)
+    copied = vaults.seal_twice(OK, OK).id
+    divided = vaults.seal(NOON + timedelta(days=1), BOTH)
     require_point(vaults.catalog("cluster"), copied)
     with pytest.raises(NoSuchPoint, match="in vault databases"):
         require_point(vaults.catalog("cluster"), divided)
@@ -34,8 +35,10 @@ def test_descriptor_without_its_archive_is_not_enough() -> None:
 
 def test_pruned_vault_passes_only_if_it_has_a_later_point() -> None:
     vaults = Vaults()
-    expected, later = vaults.seal(NOON, BOTH), vaults.seal(NOON + timedelta(days=1), BOTH)
-    rules, records = {"databases": RetentionPolicy()}, {"databases": RecordedArchives(removed=[expected])}
+    expected = vaults.seal(NOON, BOTH)
+    later = vaults.seal(NOON + timedelta(days=1), BOTH)
+    rules = {"databases": RetentionPolicy()}
+    records = {"databases": RecordedArchives(removed=[expected])}
     vaults.remove("databases", expected)
     require_point(explain_missing_archives(vaults.catalog(), rules, records), expected)
     vaults.remove("databases", later)

@@ -65,7 +65,8 @@ def test_intact_vaults_have_no_missing_archives() -> None:
 
 def test_archive_referenced_by_a_descriptor_is_reported_without_local_records() -> None:
     storage = Vaults()
-    older, newer = storage.seal(NOON - DAY), storage.seal(NOON)
+    older = storage.seal(NOON - DAY)
+    newer = storage.seal(NOON)
     for point in (older, newer):
         storage.remove("databases", point, "databases-source")
     storage.put("databases", f"docfast.{newer}.databases-source")
@@ -129,7 +130,8 @@ def test_deleted_point_without_a_trusted_summary_is_reported() -> None:
 def test_archives_that_retention_would_prune_are_not_reported() -> None:
     """Another machine pruned them, or a prune was interrupted after removing the descriptor."""
     storage = Vaults()
-    first, second = storage.seal(NOON - 2 * HOUR, BOTH), storage.seal(NOON - HOUR, BOTH)
+    first = storage.seal(NOON - 2 * HOUR, BOTH)
+    second = storage.seal(NOON - HOUR, BOTH)
     storage.seal(NOON, BOTH)
     records = current_records(storage)
     storage.remove("databases", first)
@@ -155,7 +157,8 @@ def test_point_sealed_in_only_one_vault_is_neither_missing_nor_leftover() -> Non
     point = storage.seal(NOON - 3 * DAY, BOTH)
     storage.remove("databases", point, "point")
     assert reported_missing(storage) == set()
-    archive, dead = f"docfast.{point}.databases-source", f"docfast.{point_id(NOON - 4 * DAY)}.databases-source"
+    archive = f"docfast.{point}.databases-source"
+    dead = f"docfast.{point_id(NOON - 4 * DAY)}.databases-source"
     assert exclude_retained([archive, dead], inspect_storage(storage)["databases"]) == [dead]
 
 
@@ -189,7 +192,9 @@ def history(
     runs: list[tuple[int, tuple[str, ...], bool, bool]], keep: RetentionPolicy
 ) -> tuple[Vaults, dict[str, RecordedArchives]]:
     """Replay the runs and return the vaults and a machine's records from its last listing."""
-    storage, records, now = Vaults(), dict.fromkeys(BOTH, RecordedArchives()), NOON
+    storage = Vaults()
+    records = dict.fromkeys(BOTH, RecordedArchives())
+    now = NOON
     for hours, vaults, pruned, seen in runs:
         now += hours * HOUR
         storage.seal(now, vaults)
@@ -225,7 +230,9 @@ def test_deleting_a_retained_archive_is_always_reported(
 def test_local_records_are_bounded_by_retention(
     runs: list[tuple[int, tuple[str, ...], bool, bool]], keep: RetentionPolicy
 ) -> None:
-    storage, now, records = Vaults(), NOON, RecordedArchives()
+    storage = Vaults()
+    now = NOON
+    records = RecordedArchives()
     for hours, _, _, _ in runs:
         now += hours * HOUR
         storage.seal(now)
@@ -248,7 +255,8 @@ class Machines:
 
     def seal(self, now: datetime, job: tuple[str, ...]) -> str:
         """Run a backup job, which publishes its records in the descriptor."""
-        point, memory = self.storage.seal(now, job), self.job_records[job]
+        point = self.storage.seal(now, job)
+        memory = self.job_records[job]
         for vault in job:
             recorded = memory[vault]
             self.published[vault].append(
@@ -271,14 +279,16 @@ class Machines:
         """Assert that nothing is missing, then prune."""
         assert self.missing() == set()
         prune(self.storage, self.keep)
-        self.prune_records, self.published = current_records(self.storage), {vault: [] for vault in BOTH}
+        self.prune_records = current_records(self.storage)
+        self.published = {vault: [] for vault in BOTH}
 
 
 @given(_RUNS, _KEEP)
 def test_stale_records_of_other_jobs_cause_no_false_alarm(
     runs: list[tuple[int, tuple[str, ...], bool, bool]], keep: RetentionPolicy
 ) -> None:
-    machines, now = Machines(keep), NOON
+    machines = Machines(keep)
+    now = NOON
     for hours, job, pruned, _ in runs:
         now += hours * HOUR
         machines.seal(now, job)
@@ -291,7 +301,9 @@ def test_point_deleted_before_the_prune_job_saw_it_is_reported(
     runs: list[tuple[int, tuple[str, ...], bool, bool]], keep: RetentionPolicy, data: st.DataObject
 ) -> None:
     """The next descriptor of the same backup job reveals the deleted point."""
-    machines, now, sealed = Machines(keep), NOON, []
+    machines = Machines(keep)
+    now = NOON
+    sealed = []
     for hours, job, pruned, _ in runs:
         now += hours * HOUR
         sealed.append((machines.seal(now, job), job))

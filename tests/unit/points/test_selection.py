@@ -25,7 +25,8 @@ from drkit.vault.points.selection import (
 from tests.support.builders import NOON, descriptor, failed, point, source
 
 HOUR = timedelta(hours=1)
-A, B = "database/a", "database/b"
+A = "database/a"
+B = "database/b"
 
 
 def _selected_points(points: list[Point], hours_ago: int | None = None) -> dict[str, str]:
@@ -34,7 +35,8 @@ def _selected_points(points: list[Point], hours_ago: int | None = None) -> dict[
 
 
 def test_each_source_comes_from_its_newest_complete_copy() -> None:
-    newest, older = point(NOON, [source(A)]), point(NOON - HOUR, [source(A), source("manifests")])
+    newest = point(NOON, [source(A)])
+    older = point(NOON - HOUR, [source(A), source("manifests")])
     assert _selected_points([newest, older]) == {A: newest.id, "manifests": older.id}
 
 
@@ -46,7 +48,8 @@ def test_points_after_the_requested_time_are_excluded() -> None:
 def test_sources_read_after_the_requested_time_are_excluded() -> None:
     """A dump reflects the time at which it started; other sources count from the time they ended."""
     times = {"started": "2026-03-01T12:40:00Z", "ended": "2026-03-01T12:50:00Z"}
-    newest, older = point(NOON, [source(A, **times), source("manifests", **times)]), point(NOON - HOUR, [source(A)])
+    newest = point(NOON, [source(A, **times), source("manifests", **times)])
+    older = point(NOON - HOUR, [source(A)])
 
     def selected_at(minutes: int) -> dict[str, str]:
         found = select_newest([newest, older], at=NOON + timedelta(minutes=minutes))
@@ -63,20 +66,23 @@ def test_using_an_incomplete_point_causes_a_warning() -> None:
 
 
 def test_falling_back_to_an_older_point_causes_a_warning() -> None:
-    newest, older = point(NOON, [source(A), failed(B)]), point(NOON - HOUR, [source(A), source(B)])
+    newest = point(NOON, [source(A), failed(B)])
+    older = point(NOON - HOUR, [source(A), source(B)])
     chosen = select_newest([newest, older])
     assert _selected_points([newest, older]) == {A: newest.id, B: older.id}
     assert any(B in warning and older.id in warning and newest.id in warning for warning in chosen.warnings)
 
 
 def test_missing_archive_falls_back_to_an_older_point() -> None:
-    newest, older = point(NOON, [source(A), source(B)], missing=[B]), point(NOON - HOUR, [source(A), source(B)])
+    newest = point(NOON, [source(A), source(B)], missing=[B])
+    older = point(NOON - HOUR, [source(A), source(B)])
     assert _selected_points([newest, older]) == {A: newest.id, B: older.id}
     assert any("missing or changed" in warning for warning in select_newest([newest, older]).warnings)
 
 
 def test_dropped_database_is_restored_only_by_name_or_time() -> None:
-    older, newest = point(NOON - HOUR, [source(A), source(B)]), point(NOON, [source(A)])
+    older = point(NOON - HOUR, [source(A), source(B)])
+    newest = point(NOON, [source(A)])
     selected = select_newest([newest, older], expected=ExpectedSources())
     assert [choice.source.name for choice in selected.chosen] == [A]
     assert any(f"{B} is skipped" in warning for warning in selected.warnings)
@@ -91,7 +97,8 @@ def test_dropped_database_is_restored_only_by_name_or_time() -> None:
 
 
 def test_roles_of_an_unreachable_server_do_not_count_as_dropped() -> None:
-    unreachable, reachable = "globals/postgres/main-db", "globals/shop/shop-db"
+    unreachable = "globals/postgres/main-db"
+    reachable = "globals/shop/shop-db"
     older = point(NOON - HOUR, [source(unreachable), source(reachable)])
     newest = point(NOON, [failed("database/postgres/main-db"), source(reachable)])
     selected = select_newest([newest, older], expected=ExpectedSources())
@@ -159,7 +166,8 @@ def test_recovery_set_has_the_newest_complete_copies_at_any_time(
 
 def test_files_and_manifests_come_from_the_point_of_the_datastore() -> None:
     """The token and object counts must match the snapshot, even if newer ones exist."""
-    files, new_files = "server-files/mgr", "server-files/new"
+    files = "server-files/mgr"
+    new_files = "server-files/new"
     newest = point(NOON, [failed("datastore"), source(files), source(new_files), source("manifests"), source(A)])
     older = point(NOON - HOUR, [source("datastore"), source(files), source("manifests"), source(A)])
     chosen = align_with_source(select_newest([newest, older]), "datastore", {"server-files", "manifests"})

@@ -8,7 +8,8 @@ from drkit.sources.selectors import expand_selector, resolve_archived, resolve_s
 from drkit.vault.points.selection import is_selected
 from tests.support.builders import source
 
-DOCFAST, STAGING = "database/postgres/main-db/docfast", "database/postgres/main-db/docfast_staging"
+DOCFAST = "database/postgres/main-db/docfast"
+STAGING = "database/postgres/main-db/docfast_staging"
 WIKI = ["database/wiki/db/app", "database/wiki/db/wiki"]
 DATABASES = [DOCFAST, STAGING, *WIKI, "database/shop/db/app", "database/shop", "database/a b/{x}:1", "globals/shop"]
 VOLUMES = ["volumes/wiki/pages", "volumes/wiki/redis"]

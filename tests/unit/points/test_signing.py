@@ -27,7 +27,8 @@ def _config(file: Path, *trusted: str) -> Config:
 def test_new_key_is_private_and_has_a_public_key_file(tmp_path: Path) -> None:
     config = _config(tmp_path / "keys" / "signing.key")
     signer = signing.load_or_create_signer(config, may_create=True)
-    key, public = tmp_path / "keys" / "signing.key", tmp_path / "keys" / "signing.key.pub"
+    key = tmp_path / "keys" / "signing.key"
+    public = tmp_path / "keys" / "signing.key.pub"
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert public.read_text().strip() == signer.public
     assert signing.load_verifier(config).keys == {signer.public}

@@ -36,7 +36,8 @@ def test_totals_equal_those_of_the_rows(
 ) -> None:
     rows = [b"x" * (length - 1) + b"\n" for length, count in runs for _ in range(count)]
     chunks = _cut(b"".join([*rows, END]), 128 * 1024) if buffered else [*rows, END]
-    expected, totals = RowTotals(checksum=checksum), {number: RowTotals(checksum=checksum) for number in (9, 11)}
+    expected = RowTotals(checksum=checksum)
+    totals = {number: RowTotals(checksum=checksum) for number in (9, 11)}
     expected.add(rows)
     data = b"".join(_data_block(number, chunks) for number in (9, 10, 11))
     assert DumpReader(_cut(data, block_size)).count_rows(totals) == {9, 10, 11}

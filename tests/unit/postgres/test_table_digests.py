@@ -112,7 +112,8 @@ def test_truncated_table_data_is_an_error(end: bytes) -> None:
 
 
 def test_missing_changed_and_unexpected_tables_are_reported() -> None:
-    first, second = TableDigest(1, "x"), TableDigest(2, "y")
+    first = TableDigest(1, "x")
+    second = TableDigest(2, "y")
     assert diff_digests({"a": first}, {"a": first}) == []
     differences = diff_digests({"a": first, "b": first}, {"b": second, "c": first})
     assert [sentence.partition(" ")[0].rstrip(":") for sentence in differences] == ["a", "b", "c"]

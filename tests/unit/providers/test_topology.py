@@ -98,7 +98,8 @@ def test_servers_are_matched_by_name_if_no_address_is_known() -> None:
 
 
 def test_volatile_fields_and_ordering_are_ignored() -> None:
-    first, second = project(), copy.deepcopy(project())
+    first = project()
+    second = copy.deepcopy(project())
     second["servers"].reverse()
     second["servers"][0]["ingoing_traffic"] = 10**9
     second["load_balancers"][0]["targets"][0]["targets"] = []

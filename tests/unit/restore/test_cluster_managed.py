@@ -45,7 +45,8 @@ def helm_object(namespace: str, name: str) -> Object:
     }
 
 
-ADDON, CHART = "k3s.cattle.io/v1, Kind=Addon", "helm.cattle.io/v1, Kind=HelmChart"
+ADDON = "k3s.cattle.io/v1, Kind=Addon"
+CHART = "helm.cattle.io/v1, Kind=HelmChart"
 RELEASE = {"type": "helm.sh/release.v1", "metadata": {"namespace": "kube-system", "labels": {"name": "traefik"}}}
 
 

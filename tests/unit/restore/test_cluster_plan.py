@@ -45,7 +45,8 @@ PATCH = ObjectPatch.model_validate(
 @st.composite
 def restore_plans(draw: st.DrawFn) -> RestorePlan:
     """Generate the plan for any valid backup, target and options."""
-    mode, kind = draw(st.sampled_from([ETCD, MANIFESTS, PARTIAL])), draw(st.sampled_from(list(DatastoreType)))
+    mode = draw(st.sampled_from([ETCD, MANIFESTS, PARTIAL]))
+    kind = draw(st.sampled_from(list(DatastoreType)))
     names = draw(st.lists(st.sampled_from([f"n{number}" for number in range(8)]), min_size=1, unique=True))
     count = 1 if kind is DatastoreType.SQLITE else draw(st.integers(1, len(names)))
     data = [source(name) for name in draw(st.sets(st.sampled_from(OTHER_SOURCES)))]

@@ -40,7 +40,8 @@ FRESH = ["network", "server mgr", "server w1", "files mgr", "files w1", "start m
 
 def private(name: str, number: int, config: str = "", **extra: Any) -> Node:
     """Return a node in the network ``k3s-net`` that also has a public address."""
-    inside, outside = f"10.0.0.{number}", f"192.0.2.{number}"
+    inside = f"10.0.0.{number}"
+    outside = f"192.0.2.{number}"
     return Node(name, inside, public=outside, private=inside, config=config, **extra)
 
 
@@ -90,7 +91,8 @@ def test_wireguard_uses_the_new_public_addresses() -> None:
     result = simulate_restore([server, agent], topology([server, agent], firewalls=[firewall]))
     assert result.steps == ONE_SERVER
     assert result.desired.network is None
-    mgr, w1 = result.k3s_config("mgr"), result.k3s_config("w1")
+    mgr = result.k3s_config("mgr")
+    w1 = result.k3s_config("w1")
     assert mgr.text("flannel-backend") == "wireguard-native"
     assert mgr.is_enabled("flannel-external-ip")
     assert [node.text("node-external-ip") for node in (mgr, w1)] == ["198.51.100.11", "198.51.100.12"]
@@ -153,7 +155,8 @@ def test_canal_is_restored_with_packaged_components_disabled(mode: str) -> None:
 def test_servers_share_an_external_datastore_without_a_private_network() -> None:
     endpoint = "postgres://k3s:pass@db.example:5432/k3s"
     config = f"datastore-endpoint: {endpoint}\ntoken: of-the-cluster\n"
-    first, second = public("mgr", 2, config), public("mgr2", 3, config)
+    first = public("mgr", 2, config)
+    second = public("mgr2", 3, config)
     agent = public("w1", 4, "server: https://192.0.2.3:6443\ntoken: of-the-cluster\n", agent=True)
     nodes = [first, second, agent]
     result = simulate_restore(nodes, topology(nodes), datastore="postgresql")

@@ -80,7 +80,8 @@ def test_failover_is_detected_from_the_error_or_the_api(api: FakeKube) -> None:
     assert not instance.has_failed_over(RestoreFailed("duplicate key value"))
     api.reachable = False
     assert not instance.has_failed_over(RestoreFailed("duplicate key value"))
-    api.reachable, api.primary = True, "main-db-2"
+    api.reachable = True
+    api.primary = "main-db-2"
     assert instance.has_failed_over(RestoreFailed("it ended with status 137"))
 
 
@@ -92,7 +93,8 @@ def test_command_on_a_replaced_primary_is_aborted(api: FakeKube) -> None:
         requests_before = api.requests
         until(lambda: api.requests > requests_before + 2)
         assert not running.was_cut.is_set()
-        api.reachable, api.primary = True, "main-db-2"
+        api.reachable = True
+        api.primary = "main-db-2"
         assert running.was_cut.wait(60)
 
 

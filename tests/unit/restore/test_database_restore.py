@@ -78,7 +78,8 @@ def test_plan_is_deterministic() -> None:
 
 def test_postgres_database_is_skipped_if_target_has_none() -> None:
     """The database is still required if it is the only one requested."""
-    default, shop = "database/postgres/main-db/postgres", "database/postgres/main-db/shop"
+    default = "database/postgres/main-db/postgres"
+    shop = "database/postgres/main-db/shop"
     restore_plan = _plan(["shop"], default, shop)
     assert _load_details(restore_plan, "source") == {shop}
     assert restore_plan.warnings == (f"{default} is skipped: target spare has no database for it",)

@@ -44,12 +44,10 @@ class _Rows:
 class _DatabaseInUse:
     """A fake non-empty database that also acts as its own server and session."""
 
-    display_name, database, application, maintenance_databases = (
-        "postgres/main-db-1/shop",
-        "shop",
-        APPLICATION_NAME,
-        ("postgres",),
-    )
+    display_name = "postgres/main-db-1/shop"
+    database = "shop"
+    application = APPLICATION_NAME
+    maintenance_databases = ("postgres",)
 
     def server(self) -> _DatabaseInUse:
         return self

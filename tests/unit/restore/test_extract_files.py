@@ -89,7 +89,8 @@ def test_path_traversal_is_refused(tmp_path: Path, name: str) -> None:
 def test_devices_and_hard_links_are_refused(tmp_path: Path) -> None:
     for kind in (tarfile.CHRTYPE, tarfile.LNKTYPE):
         header = tarfile.TarInfo("x")
-        header.type, header.linkname = kind, "/etc/shadow"
+        header.type = kind
+        header.linkname = "/etc/shadow"
         with pytest.raises(VerificationFailed):
             unpack_node_files(io.BytesIO(header.tobuf() + bytes(1024)), tmp_path / kind.decode())
 
@@ -120,7 +121,9 @@ def test_repacking_drops_timestamps_and_user_names() -> None:
     stored = []
     for mtime in (0, 1_700_000_000):
         header = tarfile.TarInfo("etc/a")
-        header.size, header.mtime, header.uname = 3, mtime, f"user{mtime}"
+        header.size = 3
+        header.mtime = mtime
+        header.uname = f"user{mtime}"
         original = header.tobuf(tarfile.GNU_FORMAT) + b"abc".ljust(512, b"\0") + bytes(10240)
         buffer = io.BytesIO()
         file_archive.repack(io.BytesIO(original), buffer.write)

@@ -46,7 +46,8 @@ def test_interface_with_different_successors_stays() -> None:
 
 
 def test_object_of_a_network_plugin_is_rewritten_once() -> None:
-    metadata, replace = {"namespace": "kube-system", "name": "canal-config"}, rebuild("eth1", "eth1").replace_network
+    metadata = {"namespace": "kube-system", "name": "canal-config"}
+    replace = rebuild("eth1", "eth1").replace_network
     obj = {"kind": "ConfigMap", "metadata": metadata, "data": {"canal_iface": "ens10", "api": "10.0.0.2"}}
     rewritten = with_cni_patch(obj, replace, "restore-1")
     assert (is_cni_object(obj), rewritten["data"]) == (True, {"canal_iface": "eth1", "api": "10.0.0.3"})

@@ -87,7 +87,8 @@ def test_field_that_is_stripped_by_mistake_is_reported(monkeypatch: pytest.Monke
 
 
 def test_finished_job_that_was_cleaned_up_is_named_but_not_missing() -> None:
-    jobs, status = resource("jobs", "Job", "batch"), {"conditions": [{"type": "Complete", "status": "True"}]}
+    jobs = resource("jobs", "Job", "batch")
+    status = {"conditions": [{"type": "Complete", "status": "True"}]}
     job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "hook", "namespace": "one"}, "status": status}
     with spool_objects([(jobs, job)]) as objects:
         result = ObjectComparison(objects, lambda obj: obj, K3sComponents()).compare(jobs, objects.entries, ())

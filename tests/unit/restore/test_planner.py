@@ -217,7 +217,8 @@ def test_conflicting_options_are_refused() -> None:
 
 
 def test_namespace_mapping_applies_to_cnpg_clusters() -> None:
-    plan, cluster = reference_plan(MANIFESTS, namespaces=(("postgres", "data"),)), Ref("data", "main-db")
+    plan = reference_plan(MANIFESTS, namespaces=(("postgres", "data"),))
+    cluster = Ref("data", "main-db")
     assert plan.pending.clusters == [cluster]
     assert planned_loads(plan, cluster)[0].source == f"database/{MAIN}/docfast"
     assert [(step.cluster, step.source) for step in plan.steps_of(CreateRoles)] == [(cluster, f"globals/{MAIN}")]

@@ -18,7 +18,8 @@ def test_servers_are_known_between_the_end_of_a_rebuild_and_its_teardown(expires
     created = CreatedServer(server=server, node=NewNode("s1-new", "server", ()))
     plan = make_plan(expires=expires).replace(machines=(PlannedMachine(name="s1", role="server", old_node="s1"),))
     runner = StepRunner(make_plan(), config=make_config(targets={plan.target: {"provider": "hetzner"}}))
-    machines, journal = runner.context.shared(TargetMachines), open_journal(plan.target, RESTORE_ID)
+    machines = runner.context.shared(TargetMachines)
+    journal = open_journal(plan.target, RESTORE_ID)
     journal.append(PlanEntry(plan=plan))
     journal.append(StatusEntry(step="server s1", status=RunStatus.DONE, result=created))
     assert machines.rebuilt_earlier() == {}

@@ -142,7 +142,8 @@ def deployment_spec(image: str, *env: dict[str, str]) -> dict[str, Any]:
 
 def test_hetzner_cloud_controller_manages_no_load_balancers_or_routes() -> None:
     """The controller would otherwise point the live load balancer at the rehearsal's nodes."""
-    token, enabled = {"name": "HCLOUD_TOKEN", "value": "t"}, {"name": "HCLOUD_LOAD_BALANCERS_ENABLED", "value": "true"}
+    token = {"name": "HCLOUD_TOKEN", "value": "t"}
+    enabled = {"name": "HCLOUD_LOAD_BALANCERS_ENABLED", "value": "true"}
     pods = deployment_spec("docker.io/hetznercloud/hcloud-cloud-controller-manager:v1.26.0", token, enabled)
     admitted = ADMIT(obj("apps/v1", "Deployment", pods))
     assert admitted is not None

@@ -210,7 +210,8 @@ def test_bars_do_not_overlap_labels() -> None:
 def test_time_axis_is_monotonic_with_fixed_gaps_and_spaced_ticks(
     attempts: list[tuple[float, float]], moments: list[float]
 ) -> None:
-    started, reports = 0.0, []
+    started = 0.0
+    reports = []
     for number, (seconds, gap) in enumerate(attempts, 1):
         reports.append(
             AttemptReport(number=number, started=NOON, start=started, seconds=seconds, status=RunStatus.FAILED)
@@ -262,7 +263,8 @@ def test_plan_shows_sources_and_dependencies() -> None:
 
 @pytest.mark.parametrize("mode", [RestoreMode.PARTIAL, RestoreMode.DATABASES])
 def test_later_restore_of_a_subset_is_not_the_rto(tmp_path: Path, mode: RestoreMode) -> None:
-    rebuild, settings = _resumed(), config().model_copy(update={"cluster": ClusterConfig(kubeconfig="ssh")})
+    rebuild = _resumed()
+    settings = config().model_copy(update={"cluster": ClusterConfig(kubeconfig="ssh")})
     (tmp_path / "spare").mkdir()
     for number, report in enumerate((rebuild, rebuild.replace(mode=mode))):
         (tmp_path / f"spare/{number}.json").write_text(json.dumps(to_document(report)))

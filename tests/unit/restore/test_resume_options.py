@@ -30,7 +30,8 @@ def execute(monkeypatch: pytest.MonkeyPatch) -> Mock:
 def _resume(plan: RestorePlan, **options: Any) -> list[str]:
     """Resume a plan, and return what the user had to confirm."""
     write_journal(plan)
-    site, asked = Mock(config=make_config(targets={"new": {"servers": ["s1"]}})), list[str]()
+    site = Mock(config=make_config(targets={"new": {"servers": ["s1"]}}))
+    asked = list[str]()
     run.resume(site, RestoreRequest(target="new", **options), asked.append, PlainReporter())
     return asked
 

@@ -135,7 +135,8 @@ def test_old_provider_id_is_replaced_or_dropped(provider_id: str, expected: list
 
 
 def test_canal_configuration_is_unchanged_and_its_manifest_suspended() -> None:
-    canal, config = f"{SERVER}/manifests/canal.yaml", "flannel-backend: none\ndisable: [traefik, servicelb]\n"
+    canal = f"{SERVER}/manifests/canal.yaml"
+    config = "flannel-backend: none\ndisable: [traefik, servicelb]\n"
     node = make_old_node("srv1", "10.0.0.2", config=config, **{canal: "kind: DaemonSet\n"})
     result = rewrite_node(node)
     assert file_text(result, CONFIG) == config
@@ -144,7 +145,8 @@ def test_canal_configuration_is_unchanged_and_its_manifest_suspended() -> None:
 
 
 def test_replacement_of_a_packaged_manifest_is_not_suspended() -> None:
-    packaged, custom = f"{SERVER}/manifests/coredns.yaml", f"{SERVER}/manifests/drkit-coredns.yaml"
+    packaged = f"{SERVER}/manifests/coredns.yaml"
+    custom = f"{SERVER}/manifests/drkit-coredns.yaml"
     node = make_old_node("srv1", "10.0.0.2", **{packaged: "a: 1\n", f"{packaged}.skip": "", custom: "a: 2\n"})
     result = rewrite_node(node)
     assert (packaged in result.files, f"{packaged}.skip" in result.files, file_text(result, custom)) == (
@@ -443,7 +445,8 @@ def test_backup_parser_reads_the_same_settings_from_rewritten_files() -> None:
 
 
 def test_additional_agent_of_a_hardened_cluster_gets_its_heartbeat() -> None:
-    heartbeat, grace = f"{k3s.DATA_DIRECTORY}/{k3s.HEARTBEAT_DROP_IN}", f"{CONFIG}.d/zz-drkit-failover.yaml"
+    heartbeat = f"{k3s.DATA_DIRECTORY}/{k3s.HEARTBEAT_DROP_IN}"
+    grace = f"{CONFIG}.d/zz-drkit-failover.yaml"
     files = {heartbeat: "nodeLeaseDurationSeconds: 4\n", grace: "kube-controller-manager-arg+: [a=b]\n"}
     server = make_old_node("srv1", "10.0.0.2", **files)
     assert {path: file_text(rewrite_node(server), path) for path in files} == files

@@ -83,7 +83,8 @@ def test_server_round_trips_through_the_journal() -> None:
 
 def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
     """A newly created server inherits the key but not the user or port."""
-    target_ssh, old = SshConfig(key=None, port=2222), SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
+    target_ssh = SshConfig(key=None, port=2222)
+    old = SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
     assert target_ssh_settings(target_ssh, old, creates_servers=True) == SshConfig(user="root", port=2222)
     assert target_ssh_settings(SshConfig(), old, creates_servers=True) == SshConfig(
         user="root", key=Path("id"), jump="bastion"
@@ -156,8 +157,10 @@ def make_endpoint(node: str, host: str) -> old_cluster.OldEndpoint:
 
 
 ENDPOINT = make_endpoint("w1", "192.0.2.1")
-ON, OFF = OldServerStatus("w1", off=False, exists=True), OldServerStatus("w1", off=True, exists=True)
-UNKNOWN, DELETED = OldServerStatus("w1", off=False), OldServerStatus("w1", off=True)
+ON = OldServerStatus("w1", off=False, exists=True)
+OFF = OldServerStatus("w1", off=True, exists=True)
+UNKNOWN = OldServerStatus("w1", off=False)
+DELETED = OldServerStatus("w1", off=True)
 
 
 @pytest.mark.parametrize(

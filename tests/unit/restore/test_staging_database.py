@@ -30,11 +30,15 @@ class _FakeServer:
     With ``others``, a concurrent restore recreates the staging database between two statements.
     """
 
-    display_name, database, application, maintenance_databases = SHOP, SHOP, APPLICATION_NAME, ("postgres",)
+    display_name = SHOP
+    database = SHOP
+    application = APPLICATION_NAME
+    maintenance_databases = ("postgres",)
 
     def __init__(self, *, others: bool) -> None:
         self.comments: dict[str, str | None] = {STAGING: "drkit: verified"}
-        self._others, self._before = others, dict(self.comments)
+        self._others = others
+        self._before = dict(self.comments)
         self._found: list[Row] = []
 
     def server(self) -> _FakeServer:

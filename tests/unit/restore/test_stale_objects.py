@@ -24,7 +24,8 @@ from tests.support.builders import source
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 from tests.support.restore.step_runner import StepRunner, make_plan
 
-OLD, NEW = "2026-03-01T10:00:00Z", "2026-03-01T12:00:00Z"
+OLD = "2026-03-01T10:00:00Z"
+NEW = "2026-03-01T12:00:00Z"
 REQUEST = CleanupRequest("restore-1", datetime(2026, 3, 1, 11, tzinfo=UTC))
 DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS, _, CRON_JOBS, JOBS = stale_objects.WORKLOADS
 
@@ -255,7 +256,8 @@ def test_cleanup_is_idempotent(api_server: MemoryApi) -> None:
     assert cluster_api.read_restore_id(api) == ""
     assert [volume.claim for volume in cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).lost] == ["files"]
     assert cluster_api.read_restore_id(api) == "restore-1"
-    after, request_count = state(api_server), len(api_server.requests)
+    after = state(api_server)
+    request_count = len(api_server.requests)
     assert cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).operations == ()
     assert state(api_server) == after
     assert not [request for request in api_server.requests[request_count:] if not request.startswith("GET")]

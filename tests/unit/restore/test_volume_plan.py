@@ -24,7 +24,9 @@ HCLOUD = NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud",
 NFS = NetworkVolume(name="pv", claim="shop/data", dynamic=False)
 ON_OLD_SERVER = ProviderVolume(location="nbg1", server=1)
 TOMORROW = "2026-03-02T00:00:00Z"
-LOAD, DUMP, REATTACH = "load-volume shop/data", "load-dump shop/db", "reattach-volumes"
+LOAD = "load-volume shop/data"
+DUMP = "load-dump shop/db"
+REATTACH = "reattach-volumes"
 
 
 def plan(

@@ -26,7 +26,8 @@ from tests.support.resource_usage import current_usage
 from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
 from tests.support.waiting import until
 
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 
 
 @pytest.fixture
@@ -127,7 +128,8 @@ def _first_due_time(night: datetime) -> datetime:
 
 
 def test_job_due_while_running_runs_once_more_afterwards(harness: SchedulerHarness) -> None:
-    ready, release = harness.path / "ready", harness.path / "go"
+    ready = harness.path / "ready"
+    release = harness.path / "go"
     daemon = harness.daemon(job("wait", str(ready), str(release), cron="0 * * * *"))
     with daemon.running():
         _set_time(harness, daemon, BEGIN + HOUR)
@@ -143,7 +145,10 @@ def test_job_due_while_running_runs_once_more_afterwards(harness: SchedulerHarne
 
 
 def test_jobs_that_share_a_vault_run_in_arrival_order(harness: SchedulerHarness) -> None:
-    ready, release, a, b = harness.path / "ready", harness.path / "go", frozenset({"a"}), frozenset({"b"})
+    ready = harness.path / "ready"
+    release = harness.path / "go"
+    a = frozenset({"a"})
+    b = frozenset({"b"})
     daemon = harness.daemon(
         job("wait", str(ready), str(release), name="first", cron="0 3 * * *", vaults=a),
         job("exit", "0", name="second", cron="10 3 * * *", vaults=a | b),
@@ -221,7 +226,8 @@ def test_vault_outage_reports_one_failure_and_one_recovery(harness: SchedulerHar
 
 
 def test_interrupted_job_runs_again_after_restart(harness: SchedulerHarness) -> None:
-    ready, undone = harness.path / "ready", harness.path / "undone"
+    ready = harness.path / "ready"
+    undone = harness.path / "undone"
     daemon = harness.daemon(job("undo", str(ready), str(undone)))
     with daemon.running():
         _set_time(harness, daemon, BEGIN + 2 * HOUR)
@@ -235,7 +241,8 @@ def test_interrupted_job_runs_again_after_restart(harness: SchedulerHarness) -> 
 
 
 def test_queued_job_stays_due_across_a_restart(harness: SchedulerHarness) -> None:
-    ready, a = harness.path / "ready", frozenset({"a"})
+    ready = harness.path / "ready"
+    a = frozenset({"a"})
     jobs = (
         job("undo", str(ready), str(harness.path / "undone"), name="first", vaults=a),
         job("exit", "0", name="second", cron="1 3 * * *", vaults=a),
@@ -284,7 +291,8 @@ def _has_queued(harness: SchedulerHarness) -> bool:
 
 def test_job_running_in_another_process_is_awaited_and_not_reported_as_dead(harness: SchedulerHarness) -> None:
     """This happens when a pod is started manually while the CronJob's pod is running."""
-    ready, release = harness.path / "ready", harness.path / "go"
+    ready = harness.path / "ready"
+    release = harness.path / "go"
     with ThreadPoolExecutor(2) as pool:
         try:
             first = pool.submit(JobRunner(job("wait", str(ready), str(release)), harness.shared()).run_now)
@@ -299,7 +307,8 @@ def test_job_running_in_another_process_is_awaited_and_not_reported_as_dead(harn
 
 
 def test_manual_run_waits_for_the_scheduled_run_and_does_not_report_it_as_dead(harness: SchedulerHarness) -> None:
-    ready, release = harness.path / "ready", harness.path / "go"
+    ready = harness.path / "ready"
+    release = harness.path / "go"
     daemon = harness.daemon(job("wait", str(ready), str(release)))
     with ThreadPoolExecutor(1) as pool, daemon.running():
         _set_time(harness, daemon, BEGIN + 2 * HOUR)
@@ -372,7 +381,9 @@ def test_corrupt_record_is_replaced(harness: SchedulerHarness) -> None:
     assert any("cannot be read" in message for _, message, _ in harness.log.lines)
 
 
-RUNS, SECONDS, WARM = 1000, 60.0, 100
+RUNS = 1000
+SECONDS = 60.0
+WARM = 100
 
 
 @pytest.mark.hours
@@ -380,7 +391,9 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
     """Usage after 1000 runs (or one minute) is compared with usage after 100."""
     shared = replace(harness.shared(), program=("true",), listeners=())
     daemon = Daemon((job(cron="* * * * *"),), shared)
-    begin, usage, baseline = time.monotonic(), (0, 0, 0), (0, 0, 0)
+    begin = time.monotonic()
+    usage = (0, 0, 0)
+    baseline = (0, 0, 0)
     number = 0
     with daemon.running():
         while number < RUNS and (number <= WARM or time.monotonic() < begin + SECONDS):

@@ -16,7 +16,9 @@ from drkit.service.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_ha
 BERLIN = ZoneInfo("Europe/Berlin")
 MOMENTS = st.datetimes(datetime(2020, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - bounds
 ZONES = st.sampled_from(["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Kathmandu"])
-MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 
 
 def _field(low: int, high: int) -> st.SearchStrategy[str]:
@@ -64,7 +66,8 @@ def test_invalid_or_nonportable_expressions_are_rejected(text: str, message: str
 
 @given(LINES, MOMENTS)
 def test_due_times_are_exactly_the_matching_minutes(text: str, moment: datetime) -> None:
-    expected, minute = [], moment.replace(second=0, microsecond=0)
+    expected = []
+    minute = moment.replace(second=0, microsecond=0)
     while minute < moment + 2 * DAY:
         if minute > moment and _matches(text, minute):
             expected.append(minute)
@@ -92,7 +95,8 @@ def _has(field: str, value: int, lowest: int) -> bool:
 
 @given(st.integers(0, 59), st.integers(0, 23), ZONES, st.integers(2020, 2029))
 def test_daily_job_is_due_exactly_once_every_day(minute: int, hour: int, zone: str, year: int) -> None:
-    times, tz = CronSchedule(f"{minute} {hour} * * *", zone), ZoneInfo(zone)
+    times = CronSchedule(f"{minute} {hour} * * *", zone)
+    tz = ZoneInfo(zone)
     moment = datetime(year, 1, 1, tzinfo=tz) - MINUTE / 2
     dates = Counter[str]()
     while (moment := next_due_time(times, moment)) < datetime(year + 1, 1, 1, tzinfo=tz):
@@ -128,7 +132,10 @@ def test_half_hourly_job_ignores_daylight_saving_changes() -> None:
 @given(LINES, ZONES, MOMENTS, st.lists(st.floats(-3, 72), min_size=1, max_size=12))
 def test_clock_changes_neither_repeat_nor_lose_runs(text: str, zone: str, begin: datetime, hours: list[float]) -> None:
     """The clock may stand still, jump ahead, or go back by up to three hours."""
-    times, handled_until, now, latest = CronSchedule(text, zone), begin, begin, begin
+    times = CronSchedule(text, zone)
+    handled_until = begin
+    now = begin
+    latest = begin
     runs: list[datetime] = []
     for step in hours:
         now = max(now + timedelta(hours=step), latest - CLOCK_CORRECTION)
@@ -153,7 +160,8 @@ def test_correcting_a_clock_far_ahead_does_not_stop_a_job(text: str, zone: str, 
 
 
 def test_missed_runs_are_coalesced() -> None:
-    begin, now = datetime(2025, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, 0, 0, 30, tzinfo=UTC)
+    begin = datetime(2025, 1, 1, tzinfo=UTC)
+    now = datetime(2026, 1, 1, 0, 0, 30, tzinfo=UTC)
     minutely = due_since(CronSchedule("* * * * *"), begin, now)
     assert minutely is not None
     assert minutely.at == now.replace(second=0)

@@ -46,7 +46,8 @@ def test_timed_out_run_is_terminated_and_cleans_up(tmp_path: Path) -> None:
 
 
 def test_run_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
-    ready, shutdown = tmp_path / "ready", threading.Event()
+    ready = tmp_path / "ready"
+    shutdown = threading.Event()
     results: list[JobProcessResult] = []
     thread = threading.Thread(
         target=lambda: results.append(_run("ignore-sigterm", str(ready), shutdown=shutdown, grace=0.3))
@@ -59,7 +60,9 @@ def test_run_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
 
 
 def test_run_is_interrupted_on_shutdown_and_cleans_up(tmp_path: Path) -> None:
-    ready, undone, shutdown = tmp_path / "ready", tmp_path / "undone", threading.Event()
+    ready = tmp_path / "ready"
+    undone = tmp_path / "undone"
+    shutdown = threading.Event()
     results: list[JobProcessResult] = []
     thread = threading.Thread(target=lambda: results.append(_run("undo", str(ready), str(undone), shutdown=shutdown)))
     thread.start()
@@ -71,7 +74,8 @@ def test_run_is_interrupted_on_shutdown_and_cleans_up(tmp_path: Path) -> None:
 
 
 def test_oom_killer_prefers_the_job_over_the_scheduler(tmp_path: Path) -> None:
-    ready, release = tmp_path / "ready", tmp_path / "go"
+    ready = tmp_path / "ready"
+    release = tmp_path / "go"
     thread = threading.Thread(target=_run, args=("wait", str(ready), str(release)))
     thread.start()
     until(ready.exists)
@@ -102,7 +106,8 @@ def test_missing_program_raises() -> None:
 
 def test_runs_leak_no_processes_files_or_threads() -> None:
     _run("exit", "0")
-    files, threads = _files(), set(threading.enumerate())
+    files = _files()
+    threads = set(threading.enumerate())
     for _ in range(20):
         _run("exit", "0")
     assert not _files() - files

@@ -79,7 +79,8 @@ def enqueue(fork: Fork, state: Path, queued: ScheduledJob) -> BaseProcess:
 
 def find_blocker(queued: ScheduledJob) -> str:
     """Return the job that one would wait for, and leave the queue."""
-    stopping, blockers = threading.Event(), [""]
+    stopping = threading.Event()
+    blockers = [""]
 
     def give_up(blocker: str) -> None:
         blockers.append(blocker)
@@ -161,7 +162,8 @@ def test_contending_processes_never_overlap(fork: Fork, tmp_path: Path, monkeypa
 
 
 def test_reservation_outlives_its_process_until_it_is_released(fork: Fork, tmp_path: Path) -> None:
-    drills, queue = using("drills", "ab"), JobQueue("shop")
+    drills = using("drills", "ab")
+    queue = JobQueue("shop")
     holder = enqueue(fork, tmp_path / "drills", drills)
     enqueue(fork, tmp_path / "backup", using("backup", "a"))
     queue.reserve(drills, datetime.now(UTC))
@@ -173,7 +175,8 @@ def test_reservation_outlives_its_process_until_it_is_released(fork: Fork, tmp_p
 
 
 def test_reservation_expires_with_the_jobs_limit() -> None:
-    drills, queue = using("drills", "a"), JobQueue("shop")
+    drills = using("drills", "a")
+    queue = JobQueue("shop")
     queue.reserve(drills, datetime.now(UTC) - timedelta(seconds=drills.limit + 1))
     assert find_blocker(using("backup", "a")) == ""
     assert queue.read_reservation() is None
@@ -181,7 +184,9 @@ def test_reservation_expires_with_the_jobs_limit() -> None:
 
 def test_killed_pod_is_reported_once(fork: Fork, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
-    harness, ready, release = SchedulerHarness(tmp_path), tmp_path / "ready", tmp_path / "go"
+    harness = SchedulerHarness(tmp_path)
+    ready = tmp_path / "ready"
+    release = tmp_path / "go"
     waiting = job("wait", str(ready), str(release))
     supervisor = JobRunner(waiting, harness.shared())
     supervisor.supervise()
@@ -215,7 +220,8 @@ def test_pod_that_never_starts_is_reported_once_for_each_due_time(fork: Fork, tm
 
 
 def test_spool_delivers_each_event_in_order_until_it_is_handled(tmp_path: Path) -> None:
-    harness, spool = SchedulerHarness(tmp_path), EventSpool("shop")
+    harness = SchedulerHarness(tmp_path)
+    spool = EventSpool("shop")
     assert list(spool.take()) == []
     JobRunner(job("exit", "3"), harness.shared()).run_now()
     spool.add_start("job", "backup")

@@ -19,7 +19,8 @@ from drkit.service.schedule.schedule_overview import describe_job
 NIGHTLY = CronSchedule("0 3 * * *")
 JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))
 MONDAY = datetime(2026, 3, 2, 3, tzinfo=UTC)
-DAY, MINUTE = timedelta(days=1), timedelta(minutes=1)
+DAY = timedelta(days=1)
+MINUTE = timedelta(minutes=1)
 
 
 def _new_record(before: datetime = MONDAY - DAY) -> JobRecord:
@@ -55,11 +56,14 @@ def test_successful_job_is_not_due_until_its_next_time() -> None:
 
 
 def test_unreachable_vault_is_retried_with_backoff() -> None:
-    state, at, tries = _after_run(_new_record(), JobOutcome.FAILED, 10), MONDAY, 1
+    state = _after_run(_new_record(), JobOutcome.FAILED, 10)
+    at = MONDAY
+    tries = 1
     pauses = []
     while (at := job_records.next_start(state)) < MONDAY + 2 * DAY:
         pauses.append((at - state.last.ended).total_seconds() / 60 if state.last else 0)
-        state, tries = _after_run(state, JobOutcome.FAILED, 10, at), tries + 1
+        state = _after_run(state, JobOutcome.FAILED, 10, at)
+        tries = tries + 1
     assert pauses[:4] == [10, 20, 40, 60]
     assert state.failures == tries
     state = _after_run(state, JobOutcome.DONE, 0, at)

@@ -23,7 +23,8 @@ def _config(directory: Path, **metrics: str) -> Config:
 
 
 def test_metrics_command_follows_the_configuration(tmp_path: Path) -> None:
-    file, prom = tmp_path / "drkit.yaml", tmp_path / "metrics/drkit.prom"
+    file = tmp_path / "drkit.yaml"
+    prom = tmp_path / "metrics/drkit.prom"
     assert metrics_arguments(_config(tmp_path), file) == ()
     both = _config(tmp_path, push="http://gateway:9091", textfile=str(prom))
     options = ("--textfile", str(prom), "--push", "http://gateway:9091")
@@ -53,7 +54,8 @@ def test_invalid_push_url_is_rejected_on_load(tmp_path: Path, wrong: str) -> Non
 
 
 def test_publish_failure_and_recovery_are_logged_once(tmp_path: Path) -> None:
-    status, log = tmp_path / "status", RecordingLog()
+    status = tmp_path / "status"
+    log = RecordingLog()
     publish = MetricsPublisher((*PROGRAM, "exit-as", str(status)), threading.Event(), log)
     for code in (0, 3, 3, 0, 0):
         status.write_text(str(code))

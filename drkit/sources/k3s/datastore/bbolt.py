@@ -22,7 +22,8 @@ _META = struct.Struct("<IIIIQQQQQQ")
 _BRANCH_ELEMENT = struct.Struct("<IIQ")  # key offset, key size, child page
 _LEAF_ELEMENT = struct.Struct("<IIII")  # flags, key offset, key size, value size
 _BUCKET = struct.Struct("<QQ")  # root page (0 for an inline bucket), sequence
-_BRANCH, _LEAF = 0x01, 0x02
+_BRANCH = 0x01
+_LEAF = 0x02
 _IS_BUCKET = 0x01
 _PAGE_SIZES = frozenset(1 << bits for bits in range(9, 17))
 _MAX_PAGE_BYTES = 64 * 1024 * 1024
@@ -100,7 +101,8 @@ class BboltReader:
     """
 
     def __init__(self, source: DatabaseInput, visitor: LeafVisitor) -> None:
-        self._source, self._visitor = source, visitor
+        self._source = source
+        self._visitor = visitor
         self._buffer = bytearray()
         self._start = 0
         self._remaining = 0
@@ -109,7 +111,9 @@ class BboltReader:
         self._root = 0
         # Indexed by page number. Checksum, size and element count are set for leaves only.
         self._kinds = bytearray()
-        self._checksums, self._sizes, self._counts = array("I"), array("Q"), array("I")
+        self._checksums = array("I")
+        self._sizes = array("Q")
+        self._counts = array("I")
         self._children: dict[int, array[int]] = {}
         self._bucket_leaves: dict[int, _Leaf] = {}
         self._inline = 0
@@ -198,7 +202,8 @@ class BboltReader:
             self._bucket_leaves[number] = self._parse_bucket_leaf(page, elements)
             return
         content = _leaf_checksum(page, elements)
-        self._checksums[number], self._sizes[number] = content.checksum, content.size
+        self._checksums[number] = content.checksum
+        self._sizes[number] = content.size
         self._counts[number] = len(elements)
         self._visitor.visit_leaf(number, [(page[start:mid], page[mid:end]) for _, start, mid, end in elements])
 
@@ -250,7 +255,8 @@ class BboltReader:
             if leaf is None:
                 raise CorruptDatabase(f"the bucket {name!r} cannot be read")
             return Bucket(name, (root,), leaf.content, leaf.count)
-        content, count = Crc32c(), 0
+        content = Crc32c()
+        count = 0
         pages = tuple(self._walk_leaves(root, visited))
         for number in pages:
             if number in self._bucket_leaves:

@@ -311,7 +311,8 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
     Raises:
         SourceFailed: the database cannot be copied, or is damaged.
     """
-    script, directory = REQUIRE_SPACE + _SQLITE_SCRIPT, server.settings.database_directory
+    script = REQUIRE_SPACE + _SQLITE_SCRIPT
+    directory = server.settings.database_directory
     argv = ["sh", "-c", script, "sh", _SQLITE_BACKUP_PROGRAM, sanitize_label(label), directory, *SQLITE_QUERIES]
 
     def prepare(output: ProcessOutput) -> Prepared:
@@ -323,7 +324,8 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
         require_bootstrap_key(fingerprint.bootstrap, server)
 
         def copy(incoming: PipeReader, write: Write) -> dict[str, Any]:
-            reader, received = TeeReader(incoming, write), 0
+            reader = TeeReader(incoming, write)
+            received = 0
             while block := reader.read(_BLOCK):
                 received += len(block)
             if str(received) != size.strip():

@@ -120,7 +120,8 @@ class _TunneledConnection(http.client.HTTPConnection):
 
     def __init__(self, host: str, tunnel: tuple[str, int], context: ssl.SSLContext | None) -> None:
         super().__init__(host, timeout=_ETCD_TIMEOUT_SECONDS)
-        self._tunnel, self._context = tunnel, context
+        self._tunnel = tunnel
+        self._context = context
 
     def connect(self) -> None:
         plain = socket.create_connection(self._tunnel, self.timeout)
@@ -184,7 +185,8 @@ class _BlobReader:
                     raise SourceFailed("etcd stopped in the middle of the snapshot")
                 return b""
             self._pending = self._decode_blob(line)
-        block, self._pending = self._pending[:size], self._pending[size:]
+        block = self._pending[:size]
+        self._pending = self._pending[size:]
         return block
 
     def _decode_blob(self, line: bytes) -> bytes:
@@ -272,7 +274,8 @@ def _with_certificates(stack: ExitStack, node: Node, settings: K3sSettings, dsn:
 
 def _with_tunnel(stack: ExitStack, node: Node, dsn: Dsn) -> Dsn:
     """Route the DSN through the node. ``host`` is unchanged, for certificates and password files."""
-    host, port = dsn.parameters.get("host", "localhost"), int(dsn.parameters.get("port", _POSTGRES_PORT))
+    host = dsn.parameters.get("host", "localhost")
+    port = int(dsn.parameters.get("port", _POSTGRES_PORT))
     address, local_port = stack.enter_context(node.forward(dsn.parameters.get("hostaddr", host), port, private=True))
     if (address, local_port) == (host, port):
         return dsn

@@ -37,22 +37,26 @@ class EtcdAuthority:
 
     def __init__(self, pem: bytes) -> None:
         try:
-            key, self._certificate = serialization.load_pem_private_key(pem, None), x509.load_pem_x509_certificate(pem)
+            key = serialization.load_pem_private_key(pem, None)
+            self._certificate = x509.load_pem_x509_certificate(pem)
         except ValueError as error:
             raise RestoreFailed(f"the CA of etcd is damaged: {error}") from error
         assert isinstance(key, ec.EllipticCurvePrivateKey)  # noqa: S101 - as generated
-        self._key, self.certificate = key, self._certificate.public_bytes(_PEM)
+        self._key = key
+        self.certificate = self._certificate.public_bytes(_PEM)
 
     @staticmethod
     def generate() -> bytes:
         """Return the PEM of a new CA."""
-        key, name = ec.generate_private_key(ec.SECP256R1()), _subject("etcd-ca")
+        key = ec.generate_private_key(ec.SECP256R1())
+        name = _subject("etcd-ca")
         builder = _builder(name, name, key).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         return _key_pem(key) + builder.sign(key, hashes.SHA256()).public_bytes(_PEM)
 
     def issue(self, name: str, addresses: Iterable[str] = ()) -> KeyPair:
         """Return the certificate of a client or, with IP addresses, of a member. A member is a client of its peers."""
-        key, usages = ec.generate_private_key(ec.SECP256R1()), [ExtendedKeyUsageOID.CLIENT_AUTH]
+        key = ec.generate_private_key(ec.SECP256R1())
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = _builder(_subject(name), self._certificate.subject, key)
         if names := [x509.IPAddress(ip_address(address)) for address in addresses]:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)

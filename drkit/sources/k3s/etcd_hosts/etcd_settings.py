@@ -16,14 +16,16 @@ AUTHORITY_PATH = "/etc/drkit/etcd-ca.pem"
 DATA_DIRECTORY = "/var/lib/etcd/data"
 MEMBER_KEY = "/etc/etcd/pki/member.key"
 ENVIRONMENT_PATH = "/etc/etcd/etcd.env"
-_MEMBER_CERTIFICATE, _MEMBER_AUTHORITY = "/etc/etcd/pki/member.crt", "/etc/etcd/pki/ca.crt"
+_MEMBER_CERTIFICATE = "/etc/etcd/pki/member.crt"
+_MEMBER_AUTHORITY = "/etc/etcd/pki/ca.crt"
 CLIENT_SETTINGS = {
     "datastore-cafile": "/etc/rancher/k3s/etcd/ca.crt",
     "datastore-certfile": "/etc/rancher/k3s/etcd/client.crt",
     "datastore-keyfile": "/etc/rancher/k3s/etcd/client.key",
 }
 """The settings of k3s."""
-_CLIENT_PORT, _PEER_PORT = 2379, 2380
+_CLIENT_PORT = 2379
+_PEER_PORT = 2380
 _LOOPBACK = "127.0.0.1"
 _UNIT = f"""[Unit]
 Description=etcd, the datastore of k3s

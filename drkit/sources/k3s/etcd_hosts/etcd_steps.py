@@ -33,7 +33,8 @@ from drkit.vault.points.archive_reader import open_checked
 _STAMP = "/etc/drkit/restore-etcd"
 _SNAPSHOT = "/var/lib/etcd/drkit-snapshot"
 _BLOCK_BYTES = 256 * 1024
-_RESTORE_SECONDS, _HEALTHY_SECONDS = 1800.0, 120.0
+_RESTORE_SECONDS = 1800.0
+_HEALTHY_SECONDS = 120.0
 _DEFAULT_QUOTA_BYTES = 2 * 1024**3
 _QUOTA = "quota-backend-bytes"
 _IN_USE_SCRIPT = """
@@ -65,7 +66,8 @@ def choose_etcd_members(draft: PlanDraft) -> list[PlannedMachine]:
     Raises:
         ConfigurationError: the target has no such machines, and its provider cannot create them.
     """
-    target, old = draft.target, [source.name.partition("/")[2] for source in draft.of_kind(ETCD_HOST)]
+    target = draft.target
+    old = [source.name.partition("/")[2] for source in draft.of_kind(ETCD_HOST)]
     successors = {machine.old_node: machine.name for machine in draft.machines}
     names = [host.name if isinstance(host, Server) else host for host in target.etcd]
     if not names and (target.creates_servers or successors.keys() >= set(old)):
@@ -167,7 +169,8 @@ class RestoreExternalEtcd(MachineStep):
 
     def run(self, call: StepCall) -> None:
         members = call.context.plan.steps_of(InstallEtcd)
-        nodes, stamp = [member.node(call) for member in members], _archive(call).stamp(call.context.restore_id)
+        nodes = [member.node(call) for member in members]
+        stamp = _archive(call).stamp(call.context.restore_id)
         if any(node.read(_STAMP) != stamp for node in nodes):
             with process.thread_pool(len(members), "etcd") as pool:
                 list(pool.map(partial(_restore_member, call), members))
@@ -199,7 +202,9 @@ def _archive(call: StepCall) -> DatastoreArchive:
 
 
 def _restore_member(call: StepCall, member: InstallEtcd) -> None:
-    context, node, archive = call.context, member.node(call), _archive(call)
+    context = call.context
+    node = member.node(call)
+    archive = _archive(call)
     etcd = context.shared(NodeSetups).etcd()
     tuning = dict(EtcdHostDetails.of(context.sources[member.source]).options) if member.source else {}
     if _QUOTA not in tuning and 2 * archive.source.size > _DEFAULT_QUOTA_BYTES:

@@ -87,7 +87,8 @@ def rewrite_manifest_file(text: str, replace: Replace) -> str:
     """Rewrite the documents of a network plugin in a YAML file, and keep its comments and layout."""
 
     def rewrite(document: str) -> str:
-        kind, name = _KIND_LINE.search(document), _NAME_LINE.search(document)
+        kind = _KIND_LINE.search(document)
+        name = _NAME_LINE.search(document)
         is_named = kind and name and kind[1] in _LIST_PATHS and _NAME.search(name[1])
         return replace(document) if is_named or "operator.tigera.io/" in document else document
 

@@ -85,7 +85,8 @@ def _public_key(config: str) -> str:
 
 
 def _rewrite(interface: str, config: str, peers: Mapping[str, NewNode]) -> MeshInterface:
-    sections, undialed = [], []
+    sections = []
+    undialed = []
     for section in _SECTION_START.split(config):
         peer = next((peers[key] for key in _values(section, "PublicKey") if key in peers), None)
         line = ""

@@ -77,7 +77,8 @@ class ReaddressAutoscaler(Step):
 
 
 def _readdress_and_report(call: StepCall, deployment: DeploymentView) -> None:
-    setups, is_trusted = call.context.shared(NodeSetups), deployment.namespace == _TRUSTED_NAMESPACE
+    setups = call.context.shared(NodeSetups)
+    is_trusted = deployment.namespace == _TRUSTED_NAMESPACE
     tokens = setups.replaced_tokens()
     rewrite = join_rewriter(setups.join_addresses(), tokens if is_trusted else {})
     if readdress(admin_api(call), deployment, rewrite, call.context.restore_id):
@@ -168,7 +169,8 @@ def _rewrite_encoded(encoded: str, rewrite: Rewrite, depth: int, growth: float) 
     room = int(growth * len(encoded))
     try:
         packed = base64.b64decode(encoded, validate=True)
-        is_gzip, unpacker = packed.startswith(_GZIP_MAGIC), zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+        is_gzip = packed.startswith(_GZIP_MAGIC)
+        unpacker = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
         text = (unpacker.decompress(packed, room) if is_gzip else packed).decode()
     except (ValueError, zlib.error):
         return encoded

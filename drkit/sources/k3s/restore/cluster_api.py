@@ -169,10 +169,12 @@ def release_workloads(
     api: KubeApi, restored: set[str], is_included: Callable[[ObjectIdentity], bool] = lambda _: True
 ) -> tuple[list[str], list[RefusedWorkload]]:
     """Resume the withheld workloads that now have all their sources. Return their names, and the refused ones."""
-    resumed, refused = [], []
+    resumed = []
+    refused = []
     for kind in stale_objects.WORKLOADS:
         for workload in _list_objects(api, kind):
-            awaited, is_owned = awaited_sources(workload), is_deployment_replica_set(workload)
+            awaited = awaited_sources(workload)
+            is_owned = is_deployment_replica_set(workload)
             patch = withhold_patch(workload, awaited - restored) if awaited - restored else resume_patch(workload)
             patch = unannotate_patch(workload) if is_owned else patch
             if not patch or awaited.isdisjoint(restored) or not is_included(object_identity(workload)):
@@ -207,7 +209,8 @@ def _resume_once(api: KubeApi, resumed: list[str], withheld: Mapping[ObjectIdent
         for workload in _list_objects(api, kind):
             is_owned = is_deployment_replica_set(workload)
             patch = unannotate_patch(workload) if is_owned else resume_patch(workload)
-            namespace, name = fields.namespace(workload), fields.name(workload)
+            namespace = fields.namespace(workload)
+            name = fields.name(workload)
             reason = withheld.get(object_identity(workload))
             try:
                 if (

@@ -52,7 +52,8 @@ class K3sConfigEditor:
 
     def __init__(self, files: Mapping[str, NodeFile], unit: str) -> None:
         texts = {path: file.content for path, file in files.items()}
-        self._files, self._unit = files, unit
+        self._files = files
+        self._unit = unit
         service = k3s.parse_service(texts, unit)
         self._environment_files = service.environment_files
         parsed = parse_flags(service.argv)
@@ -212,9 +213,11 @@ def _replace_values(mapping: dict[str, Any], change: Callable[[str, str], str]) 
             for index, item in enumerate(value):
                 updated = change(name, item) if isinstance(item, str) else item
                 if updated != item:
-                    value[index], changed = updated, True
+                    value[index] = updated
+                    changed = True
         elif isinstance(value, str) and (updated := change(name, value)) != value:
-            mapping[key], changed = updated, True
+            mapping[key] = updated
+            changed = True
     return changed
 
 

@@ -37,9 +37,11 @@ class ResumeReadyWorkloads(Step):
         return "resume the workloads that need none of the volumes that are still loading"
 
     def run(self, call: StepCall) -> ResumedWorkloads:
-        api, context = admin_api(call), call.context
+        api = admin_api(call)
+        context = call.context
         # In this order, a load that is given up in between counts as both, and never as neither.
-        loading, given_up = context.loading(), context.given_up
+        loading = context.loading()
+        given_up = context.given_up
         waiting = cluster_api.find_waiting_for_loads(api, loading.values())
         withheld = cluster_api.withhold_workloads(api, context.data_locations(), given_up) if given_up else {}
         resumed, _ = cluster_api.resume_workloads(api, dict.fromkeys(waiting, "a volume is loading") | withheld)

@@ -66,7 +66,9 @@ def plan_firewalls(draft: PlanDraft, files: str, marked: Mapping[PlannedMachine,
 
 
 def _describe_own_firewall(draft: PlanDraft, *, is_local: bool) -> None:
-    section, nodes, ports = f"targets.{draft.request.target}", list[str](), list[str]()
+    section = f"targets.{draft.request.target}"
+    nodes = list[str]()
+    ports = list[str]()
     with suppress(ConfigurationError):  # the step that creates the servers reports it
         replaced = {machine.name: machine.old_node for machine in draft.all_machines}
         nodes, ports = plan_own_firewall(draft.topology, machine_target(draft.target, draft.all_machines), replaced)
@@ -116,7 +118,8 @@ class QueryAddresses(Step):
     def run(self, call: StepCall) -> QueriedAddresses:
         machines = call.context.shared(TargetMachines)
         script = _firewall_files(call)[local_firewall.SCRIPT].content.decode(errors="replace")
-        url, token = _constant(script, "HETZNER_IPS_URL"), register_secret(_constant(script, "HETZNER_TOKEN"))
+        url = _constant(script, "HETZNER_IPS_URL")
+        token = register_secret(_constant(script, "HETZNER_TOKEN"))
         # If the target adds a private network, the nodes use its addresses.
         used = (address for new in machines.created.values() for address in (*new.server.public, *new.node.internal))
         addresses = {address for address in used if ip_family(address) == 4}  # noqa: PLR2004 - IPv4
@@ -153,8 +156,10 @@ def _constant(script: str, name: str) -> str:
 
 def _firewall_files(call: StepCall) -> dict[str, NodeFile]:
     """Return the first server's files of the local firewall, with the new addresses."""
-    setups, first = call.context.shared(NodeSetups), call.context.shared(TargetMachines).first
-    archived, rewrite = setups.old_nodes()[first].files, address_replacer(setups.addresses())
+    setups = call.context.shared(NodeSetups)
+    first = call.context.shared(TargetMachines).first
+    archived = setups.old_nodes()[first].files
+    rewrite = address_replacer(setups.addresses())
     return {
         path: replace(file, content=rewrite(file.content.decode(errors="replace")).encode())
         for path in local_firewall.FILES
@@ -195,7 +200,8 @@ def _setup_command(call: StepCall) -> str:
 
 def keep_ssh_open(files: Mapping[str, NodeFile], client: str, port: int) -> dict[str, NodeFile]:
     """Return the firewall's files so that they admit this machine, which may never have seen the old cluster."""
-    script, networks = files[local_firewall.SCRIPT], files[local_firewall.SSH_NETWORKS]
+    script = files[local_firewall.SCRIPT]
+    networks = files[local_firewall.SSH_NETWORKS]
     content = re.sub(rb'(?m)^(readonly SSH_PORT=)"\d+"', rb'\1"%d"' % port, script.content)
     changed = {**files, local_firewall.SCRIPT: replace(script, content=content)}
     lines = networks.content.decode().splitlines()
@@ -227,7 +233,8 @@ class UpdateFirewalls(Step):
 
     def run(self, call: StepCall) -> None:
         infrastructure = call.context.shared(Infrastructure)
-        provider, desired = infrastructure.provider, infrastructure.desired
+        provider = infrastructure.provider
+        desired = infrastructure.desired
         assert isinstance(provider, HetznerProvider)  # noqa: S101 - planned for no other provider
         if _local_firewall_works(call):
             provider.remove_own_firewall(desired)

@@ -324,7 +324,8 @@ def _run_installer(node: Node, role: Role, version: str, source: K3sInstallation
 
 def _upload(node: Node, binary: Path) -> None:
     with binary.open("rb") as file:
-        digest, size = hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+        size = file.tell()
         file.seek(0)
         node.send(BINARY, iter(lambda: file.read(_BLOCK_BYTES), b""), size=size, sha256=digest, mode=0o755)
 

@@ -44,9 +44,11 @@ class SuspendDataUsers(Step):
 
     @contextmanager
     def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> Iterator[None]:
-        api, context = admin_api(call), call.context
+        api = admin_api(call)
+        context = call.context
         locations = {source: place for source, place in _unusable_data(context, ()).items() if source in sources}
-        writers, waiting = _find_writers(api, context, locations, saved=saved), cluster_api.find_withheld(api)
+        writers = _find_writers(api, context, locations, saved=saved)
+        waiting = cluster_api.find_withheld(api)
         try:
             _stop(call, {workload: writers[workload] for workload in writers.keys() - waiting})
             yield
@@ -56,9 +58,12 @@ class SuspendDataUsers(Step):
 
     def run(self, call: StepCall) -> None:
         wait_for_deletions(call)
-        api, context, pending = admin_api(call), call.context, call.context.plan.pending.clusters
+        api = admin_api(call)
+        context = call.context
+        pending = call.context.plan.pending.clusters
         missing = [cluster for cluster in pending if not get_if_exists(api, CLUSTERS.object_path(*cluster))]
-        locations, dumps = _unusable_data(context, missing), context.plan.pending.dumps
+        locations = _unusable_data(context, missing)
+        dumps = context.plan.pending.dumps
         _stop(call, _find_writers(api, context, locations))
         claims = [claim for source, place in locations.items() if source not in dumps for claim in place.claims]
         if pods := poll(lambda: list(_mounting_pods(api, claims)), until=not_, seconds=_STOP_SECONDS):
@@ -90,7 +95,8 @@ class ReleaseWorkloads(Step):
 
 
 def _unusable_data(context: RestoreContext, missing: Collection[Ref]) -> dict[str, DataLocation]:
-    locations, offline = context.data_locations(), context.plan.pending.offline_sources
+    locations = context.data_locations()
+    offline = context.plan.pending.offline_sources
     return {source: place for source, place in locations.items() if source in offline or place.cluster in missing}
 
 
@@ -107,7 +113,8 @@ def _find_writers(
 
 
 def _stop(call: StepCall, writers: Mapping[ObjectIdentity, set[str]]) -> None:
-    api, namespaces = admin_api(call), {namespace for _, namespace, _ in writers}
+    api = admin_api(call)
+    namespaces = {namespace for _, namespace, _ in writers}
 
     def remaining() -> list[str]:
         return [fields.qualified_name(pod) for pod in _active_pods(api, namespaces) if _workload_of(pod) in writers]
@@ -138,7 +145,8 @@ def _restart(call: StepCall, sources: set[str], waiting: Collection[ObjectIdenti
 
 
 def _workload_of(pod: Object) -> ObjectIdentity | None:
-    owner, suffix = controller_identity(pod), fields.labels(pod).get("pod-template-hash")
+    owner = controller_identity(pod)
+    suffix = fields.labels(pod).get("pod-template-hash")
     return ("Deployment", owner[1], owner[2].removesuffix(f"-{suffix}")) if owner and suffix else owner
 
 

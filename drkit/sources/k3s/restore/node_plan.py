@@ -124,7 +124,8 @@ class NodeRestorer(HostRestorer):
 
 def _prepare_machines(draft: PlanDraft, files: Mapping[PlannedMachine, str]) -> dict[PlannedMachine, str]:
     """Return, for each machine, the step after which k3s may start on it."""
-    add, version = partial(draft.add, RestorePhase.NODES), _k3s_version(draft)
+    add = partial(draft.add, RestorePhase.NODES)
+    version = _k3s_version(draft)
     marked = {
         machine: add(MarkMachine(machine=machine), server_step_id(machine.name)) for machine in draft.all_machines
     }
@@ -149,7 +150,8 @@ def _vpn_steps(draft: PlanDraft, files: Iterable[str]) -> Iterator[Step]:
 
 
 def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str) -> str:
-    add, first = partial(draft.add, RestorePhase.NODES), draft.machines[0]
+    add = partial(draft.add, RestorePhase.NODES)
+    first = draft.machines[0]
     if datastore is not DatastoreType.EXTERNAL_ETCD:
         return add(RestoreDatastore(machine=first, datastore=datastore), prepared)
     installed = [
@@ -160,7 +162,8 @@ def _restore_datastore(draft: PlanDraft, datastore: DatastoreType, prepared: str
 
 
 def _start_first_server(draft: PlanDraft, datastore: DatastoreType | None, prepared: str) -> str:
-    add, machine = partial(draft.add, RestorePhase.NODES), draft.machines[0]
+    add = partial(draft.add, RestorePhase.NODES)
+    machine = draft.machines[0]
     if datastore is None:
         return add(StartServer(machine=machine, fresh=True), prepared)
     restored = _restore_datastore(draft, datastore, prepared)
@@ -186,11 +189,14 @@ def _join_nodes(
 
 
 def _choose_machines(draft: PlanDraft) -> list[PlannedMachine]:
-    target, provider = draft.request.target, provider_name(draft.request.target, draft.target)
+    target = draft.request.target
+    provider = provider_name(draft.request.target, draft.target)
     old_servers, old_agents = _old_node_names(draft)
-    servers, agents = _machine_names(draft.target.servers), _machine_names(draft.target.agents)
+    servers = _machine_names(draft.target.servers)
+    agents = _machine_names(draft.target.agents)
     if not servers and provider != SSH:
-        servers, agents = old_servers, agents or without_autoscaled(draft, old_agents)
+        servers = old_servers
+        agents = agents or without_autoscaled(draft, old_agents)
     if not servers:
         raise ConfigurationError(
             f"targets.{target}.servers: expected the names of the machines that will run k3s server",

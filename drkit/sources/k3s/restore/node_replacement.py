@@ -257,7 +257,8 @@ def _restore_referenced(
 ) -> tuple[dict[str, NodeFile], list[str]]:
     """Return the files that the settings name, with new addresses in text files, and notes for the user."""
     referenced = referenced_files.find_referenced_files({path: file.content for path, file in files.items()}, unit)
-    restored, notes = {}, []
+    restored = {}
+    notes = []
     for path in sorted(referenced.present):
         restored[path] = file = files[path]
         text = file.content.decode(errors="surrogateescape")
@@ -321,7 +322,8 @@ def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]
     Raises:
         WrongKey: no token matches.
     """
-    keys, has_token = set(bootstrap_keys), False
+    keys = set(bootstrap_keys)
+    has_token = False
     for server in servers:
         settings = k3s.parse_settings(server.contents)
         file = server.files.get(f"{settings.server_directory}/token")

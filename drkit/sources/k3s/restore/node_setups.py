@@ -100,8 +100,10 @@ class NodeSetups:
     """
 
     def __init__(self, context: RestoreContext) -> None:
-        self._context, self._machines = context, context.shared(TargetMachines)
-        self._planned, self._sources = self._machines.planned, context.sources
+        self._context = context
+        self._machines = context.shared(TargetMachines)
+        self._planned = self._machines.planned
+        self._sources = context.sources
         self._fresh = context.plan.mode is RestoreMode.MANIFESTS
         self.endpoint = ""
         """The new endpoint of an external PostgreSQL; empty to keep the old one."""
@@ -121,7 +123,8 @@ class NodeSetups:
         """
         with self._lock:
             if not self._old_nodes:
-                steps, topology = self._context.plan.steps_of(WriteNodeFiles), self._context.topology
+                steps = self._context.plan.steps_of(WriteNodeFiles)
+                topology = self._context.topology
                 sources = {step.source for step in steps if step.source}
                 with ThreadPoolExecutor(_PARALLEL_READS, "files") as pool:
                     archives = dict(zip(sources, pool.map(self._read_archive, sources), strict=True))
@@ -171,7 +174,8 @@ class NodeSetups:
 
     def join_addresses(self) -> dict[str, str]:
         """Return ``addresses``, in which the first server also stands in for servers that are not rebuilt."""
-        first, nodes = self._machines.machine(self._machines.first), fields.items(self._context.topology, "nodes")
+        first = self._machines.machine(self._machines.first)
+        nodes = fields.items(self._context.topology, "nodes")
         servers = (node["name"] for node in nodes if CONTROL_PLANE_LABEL in node["labels"])
         pairs = tuple((find_old_node(self._context.topology, name, {}), first) for name in servers)
         return RebuildSettings(pairs, etcd=False, token="").addresses | self.addresses()
@@ -180,7 +184,8 @@ class NodeSetups:
         """Return the token of a cluster with a fresh identity, by each token of the old one."""
         if not self._fresh:
             return {}
-        files, directory = self.old_nodes()[self._machines.first].files, self.settings().server_directory
+        files = self.old_nodes()[self._machines.first].files
+        directory = self.settings().server_directory
         paths = files.keys() & {f"{directory}/token", f"{directory}/agent-token"}
         old = {self.settings().token, *(files[path].content.decode(errors="replace").strip() for path in paths)}
         return dict.fromkeys(sorted(filter(k3s.token_password, old)), self.rebuild_settings().token)
@@ -195,7 +200,8 @@ class NodeSetups:
 
     def tailscale_key(self) -> str:
         """Return the key that replaces the backed-up ones, if the target has one."""
-        secret, section = self._context.target.tailscale.auth_key, f"targets.{self._context.plan.target}"
+        secret = self._context.target.tailscale.auth_key
+        section = f"targets.{self._context.plan.target}"
         return secrets.fetch(secret, f"{section}.tailscale.auth_key") if secret else ""
 
     def mesh(self) -> dict[str, list[MeshInterface]]:
@@ -257,7 +263,8 @@ class NodeSetups:
 
     def _new_node(self, name: str) -> NewNode:
         """Return a machine as a node. If the old node had its address in a VPN, so has this one."""
-        node, first = self._in_vpn(name), self._machines.first
+        node = self._in_vpn(name)
+        first = self._machines.first
         return node if name == first else replace(node, join=self._in_vpn(first).internal[0])
 
     def _in_vpn(self, name: str) -> NewNode:
@@ -272,7 +279,8 @@ class NodeSetups:
 
     def _etcd_addresses(self) -> dict[str, str]:
         """Keep the addresses inside WireGuard, if all members had one, and all servers are still part of the mesh."""
-        plan, inside = self._context.plan, {}
+        plan = self._context.plan
+        inside = {}
         for member in plan.etcd_members:
             source = self._sources.get(f"{ETCD_HOST}/{member.old_node}")
             urls = EtcdHostDetails.of(source).client_urls.split(",") if source else []

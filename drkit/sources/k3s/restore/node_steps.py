@@ -94,7 +94,9 @@ class RestoreDatastore(MachineStep):
         context.shared(NodeSetups).token()
 
     def run(self, call: StepCall) -> None:
-        context, node, settings = call.context, self.node(call), self.setup(call).settings
+        context = call.context
+        node = self.node(call)
+        settings = self.setup(call).settings
         if call.is_retry and settings.endpoint:
             # The user may have changed datastore_endpoint since the files were written. No k3s has started yet.
             for files in context.plan.steps_of(WriteNodeFiles):
@@ -166,7 +168,8 @@ def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
 
 
 def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:
-    pending, machines = context.plan.pending, context.shared(TargetMachines)
+    pending = context.plan.pending
+    machines = context.shared(TargetMachines)
     claims = list_items(api, stale_objects.CLAIMS.path)
     cnpg_claims = (cnpg_recreate.find_cluster_claims(cluster, claims) for cluster in pending.clusters)
     backup_time = context.sources[DATASTORE].ended
@@ -218,8 +221,10 @@ class LabelNodes(Step):
     category = StepCategory.CLUSTER
 
     def run(self, call: StepCall) -> None:
-        machines, setups = call.context.shared(TargetMachines), call.context.shared(NodeSetups)
-        nodes, first = machines.node_names(), machines.first
+        machines = call.context.shared(TargetMachines)
+        setups = call.context.shared(NodeSetups)
+        nodes = machines.node_names()
+        first = machines.first
         _wait_for_nodes(call, nodes.values())
         for name, node in nodes.items():
             cluster_api.set_labels(admin_api(call), node, setups.for_node(name).labels)
@@ -257,7 +262,9 @@ class ResumeWorkloads(Step):
         return f"resume applications and poolers, but not CronJobs; the rehearsal expires at {expires}"
 
     def run(self, call: StepCall) -> ResumedWorkloads:
-        api, context, withheld = admin_api(call), call.context, {}
+        api = admin_api(call)
+        context = call.context
+        withheld = {}
         if context.given_up:
             withheld = cluster_api.withhold_workloads(api, context.data_locations(), context.given_up)
         if withheld:

@@ -126,7 +126,8 @@ def restore_etcd(node: Node, settings: K3sSettings, archive: DatastoreArchive, r
     """
     install_k3s.require_marker(node, restore_id)
     stamp = archive.stamp(restore_id)
-    path, drop_in = snapshot_path(settings), temporary_config_path(settings, "reset")
+    path = snapshot_path(settings)
+    drop_in = temporary_config_path(settings, "reset")
     if node.read(DONE_STAMP) == stamp:
         install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT, drop_in, path)
         return

@@ -137,7 +137,8 @@ class _ChangeLog:
         self.notes.append(f"{self._title}: {message}")
 
     def set(self, key: str, value: Any) -> None:
-        before, after = self.editor.text(key), ",".join(as_list(value))
+        before = self.editor.text(key)
+        after = ",".join(as_list(value))
         if before == after:
             return
         self.editor.set(key, value)

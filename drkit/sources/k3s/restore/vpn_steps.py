@@ -23,7 +23,8 @@ from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.machines import TargetMachines
 
 _PARALLEL_MACHINES = 16
-_INSTALL_SECONDS, _LOGIN_SECONDS = 900.0, 120.0
+_INSTALL_SECONDS = 900.0
+_LOGIN_SECONDS = 120.0
 _WIREGUARD_SCRIPT = """
 if ! command -v wg-quick >/dev/null; then
     if command -v apt-get >/dev/null; then
@@ -107,10 +108,13 @@ class JoinTailnet(Step):
     @classmethod
     def preflight(cls, context: RestoreContext) -> None:
         """Ask Tailscale about each key."""
-        token, section = context.target.tailscale.api_token, f"targets.{context.plan.target}.tailscale"
+        token = context.target.tailscale.api_token
+        section = f"targets.{context.plan.target}.tailscale"
         logins = {} if _has_joined(context) else _logins(context)
         api_token = secrets.fetch(token, f"{section}.api_token") if token and logins else ""
-        users, now, unchecked = Counter(login.key for login in logins.values()), SystemClock().now(), []
+        users = Counter(login.key for login in logins.values())
+        now = SystemClock().now()
+        unchecked = []
         one_per_key = {(login.key, login.tags): machine for machine, login in logins.items()}
         for machine in one_per_key.values():
             login = logins[machine]
@@ -123,7 +127,8 @@ class JoinTailnet(Step):
             context.reporter.warn(unchecked[0])
 
     def run(self, call: StepCall) -> JoinedTailnet:
-        context, logins = call.context, _logins(call.context)
+        context = call.context
+        logins = _logins(call.context)
 
         def join(name: str) -> tuple[str, ...]:
             node = context.shared(TargetMachines).node(name)

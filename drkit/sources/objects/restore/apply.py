@@ -122,8 +122,11 @@ class _ApplyRun:
         *,
         exact: bool,
     ) -> None:
-        self._api, self._objects, self._transform = api, objects, transform
-        self._stall_seconds, self._progress = stall_seconds, progress
+        self._api = api
+        self._objects = objects
+        self._transform = transform
+        self._stall_seconds = stall_seconds
+        self._progress = progress
         self._live = LiveObjectIndex(api)
         self._applier = ObjectApplier(api, self._live, readiness.read_k3s_components(api), exact=exact)
         self._results: dict[ObjectEntry, ApplyResult | None] = {}
@@ -281,7 +284,8 @@ class ObjectsRefused(RestoreFailed):
             by_reason.setdefault(reason, []).append(str(entry))
         lines = [f"  {', '.join(sorted(names))}: {reason}" for reason, names in by_reason.items()]
         super().__init__("\n".join([f"{len(refused)} of {total} objects could not be applied", *lines]))
-        self.refused, self.summary = refused, summary
+        self.refused = refused
+        self.summary = summary
 
 
 class ApplyRound:
@@ -293,7 +297,8 @@ class ApplyRound:
     """
 
     def __init__(self, apply_entry: ApplyEntry, on_finished: Callable[[], None]) -> None:
-        self._apply_entry, self._on_finished = apply_entry, on_finished
+        self._apply_entry = apply_entry
+        self._on_finished = on_finished
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.done: dict[ObjectEntry, ApplyResult | None] = {}

@@ -68,7 +68,8 @@ class ApplyRejected(Exception):
 
     def __init__(self, reason: str, *, transient: bool) -> None:
         super().__init__(reason)
-        self.reason, self.transient = reason, transient
+        self.reason = reason
+        self.transient = transient
 
 
 class LiveObjectIndex:
@@ -84,7 +85,8 @@ class LiveObjectIndex:
         names_by_kind: dict[Resource, set[tuple[str, str]]] = {}
         for entry in entries:
             names_by_kind.setdefault(entry.kind, set()).add((entry.namespace, entry.name))
-        self._digests, self._unlisted = {}, set()
+        self._digests = {}
+        self._unlisted = set()
         for kind, names in names_by_kind.items():
             try:
                 self._digests[kind] = self._read_digests(kind, names)
@@ -301,7 +303,8 @@ def with_type_meta(obj: Object, kind: Resource) -> Object:
 def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
     """Return a copy without those refused fields that the object can work without. The comparison reports them."""
     result = copy.deepcopy(desired)
-    spec, refused = fields.mapping(result, "spec"), " ".join(cause.field for cause in error.causes)
+    spec = fields.mapping(result, "spec")
+    refused = " ".join(cause.field for cause in error.causes)
     match desired.get("apiVersion"), desired.get("kind"):
         case "v1", "Service":
             for index in _NODE_PORT.findall(refused):

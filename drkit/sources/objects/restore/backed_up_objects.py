@@ -68,7 +68,9 @@ class BackedUpObjects:
     """The backed-up Kubernetes objects, read from the vault on first use. Thread-safe."""
 
     def __init__(self, context: RestoreContext) -> None:
-        self._vaults, self._sources, self._stack = context.vaults, context.sources, context.stack
+        self._vaults = context.vaults
+        self._sources = context.sources
+        self._stack = context.stack
         self._selectors = tuple(map(parse_selector, object_selectors(context.request)))
         self.namespaces: Mapping[str, str] = dict(context.request.namespaces)
         """A map from old to new namespace names."""
@@ -113,7 +115,8 @@ class BackedUpObjects:
         return rename_in_objects(objects, self.namespaces) if self.namespaces else objects
 
     def of_kinds(self, *kinds: Resource) -> list[Object]:
-        loaded, resources = self.load(), {(kind.group, kind.plural) for kind in kinds}
+        loaded = self.load()
+        resources = {(kind.group, kind.plural) for kind in kinds}
         return [loaded.load(entry) for entry in loaded.entries if (entry.kind.group, entry.kind.plural) in resources]
 
     def find_cnpg_cluster(self, cluster: Ref) -> Object:

@@ -91,13 +91,15 @@ def find_workloads_that_name(
     databases: Iterable[str], workloads: Iterable[Object], config_maps: Iterable[Object], secrets: Iterable[Object]
 ) -> set[ObjectIdentity]:
     """Return the workloads whose settings have the name of one of the databases, other than in a host name."""
-    names, texts = "|".join(map(re.escape, databases)), _texts_by_name(config_maps, secrets)
+    names = "|".join(map(re.escape, databases))
+    texts = _texts_by_name(config_maps, secrets)
     pattern = re.compile(rf"(?<![\w.-])(?:{names})(?![\w.@:-])")
     return {object_identity(obj) for obj in workloads if names and any(map(pattern.search, _settings(obj, texts)))}
 
 
 def _settings(workload: Object, texts: Mapping[tuple[str, str, str], str]) -> list[str]:
-    pod, namespace = pod_spec(workload), fields.namespace(workload)
+    pod = pod_spec(workload)
+    namespace = fields.namespace(workload)
     return [*_inline_values(pod), *(texts.get((kind, namespace, name), "") for kind, name in _config_sources(pod))]
 
 
@@ -156,7 +158,8 @@ def _config_sources(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
                     yield kind, reference["name"]
     for volume in pod.get("volumes") or []:
         for source in (volume, *((volume.get("projected") or {}).get("sources") or [])):
-            config_map, secret = source.get("configMap") or {}, source.get("secret") or {}
+            config_map = source.get("configMap") or {}
+            secret = source.get("secret") or {}
             if config_map.get("name"):
                 yield "configMap", config_map["name"]
             if secret.get("secretName") or secret.get("name"):

@@ -178,8 +178,10 @@ def find_losses(pair: ObjectPair, list_events: Callable[[str], Iterable[Object]]
     Args:
         list_events: returns the Events in a namespace of the new cluster.
     """
-    kind, name = (pair.kind.group, pair.kind.kind), fields.qualified_name(pair.old)
-    old, new = fields.mapping(pair.old, "status"), fields.mapping(pair.new, "status")
+    kind = (pair.kind.group, pair.kind.kind)
+    name = fields.qualified_name(pair.old)
+    old = fields.mapping(pair.old, "status")
+    new = fields.mapping(pair.new, "status")
     if kind == ("", "PersistentVolumeClaim"):
         is_waiting = (old.get("phase"), new.get("phase")) == ("Bound", "Pending")
         if is_waiting and (reason := _find_failure(pair.new, _VOLUME_FAILURES, list_events)):

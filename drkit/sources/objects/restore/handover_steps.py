@@ -46,7 +46,8 @@ class AwaitWorkloadReplicas(Step):
     source: str = MANIFESTS_SOURCE
 
     def run(self, call: StepCall) -> None:
-        api, objects = admin_api(call), call.context.shared(BackedUpObjects).load()
+        api = admin_api(call)
+        objects = call.context.shared(BackedUpObjects).load()
         before = {
             entry: fields.integer(objects.load_raw(entry), "status", "readyReplicas")
             for entry in (*objects.entries, *objects.skipped)

@@ -111,7 +111,8 @@ class RehearsalFilter:
 
     def __call__(self, obj: Object) -> Object | None:
         """Return the object to apply, or None to skip it. The argument is not modified."""
-        group, kind = fields.api_group(obj), obj.get("kind")
+        group = fields.api_group(obj)
+        kind = obj.get("kind")
         if self._is_excluded(group, kind, obj):
             return None
         if not restorable.is_finished_job(obj):  # without its status, it would run again

@@ -268,7 +268,8 @@ class ObjectSelector:
         return "/".join(segment for segment in (MANIFESTS_SOURCE, self.namespace, self.kind, self.name) if segment)
 
     def matches(self, kind: Resource, obj: Object) -> bool:
-        namespace, name = fields.namespace(obj), fields.name(obj)
+        namespace = fields.namespace(obj)
+        name = fields.name(obj)
         if self.kind and not _matches_kind(kind, self.kind):
             return False
         if self.name:
@@ -336,7 +337,8 @@ def _suggest(selector: ObjectSelector, kind: Resource, obj: Object) -> list[str]
     """Return this object's selector if it resembles the one that the user typed."""
     if not selector.name or not _matches_kind(kind, selector.kind):
         return []
-    namespace, name = fields.namespace(obj), fields.name(obj)
+    namespace = fields.namespace(obj)
+    name = fields.name(obj)
     candidate = str(ObjectSelector(namespace or NO_NAMESPACE, selector.kind, name))
     return [candidate] if name == selector.name or difflib.get_close_matches(selector.name, [name], 1, 0.8) else []
 

@@ -67,7 +67,8 @@ class _ApplyStep(Step):
 
     def apply(self, call: StepCall, transform: Transform) -> tuple[AppliedObjects, Mapping[ObjectEntry, str]]:
         """Apply the objects, and return the result and the reason for each refused one."""
-        backup, is_new = call.context.shared(BackedUpObjects), call.context.plan.mode.is_rebuild
+        backup = call.context.shared(BackedUpObjects)
+        is_new = call.context.plan.mode.is_rebuild
         for message in backup.old_namespace_warnings()[:_MAX_LISTED]:
             call.warn(message)
         summary, refused = try_apply(
@@ -116,7 +117,8 @@ class ApplySelectedObjects(_ApplyStep):
         return list_object_changes(context)
 
     def run(self, call: StepCall) -> AppliedObjects:
-        api, backup = admin_api(call), call.context.shared(BackedUpObjects)
+        api = admin_api(call)
+        backup = call.context.shared(BackedUpObjects)
         wait_for_deletions(call)
         transform = waiting_for_data(api, call.context, admission_filter(call.context))
         if expires := call.context.request.expires:
@@ -125,7 +127,8 @@ class ApplySelectedObjects(_ApplyStep):
             transform = NamespaceLabelTransform(labels, transform)
         result, refused = self.apply(call, transform)
         # Owners have had no time to generate their objects. A claim gets its new volume in the step that fills it.
-        objects, filled = backup.load(), call.context.plan.pending.claims
+        objects = backup.load()
+        filled = call.context.plan.pending.claims
         entries = [
             entry for entry in objects.entries if not (entry.unbound and (entry.namespace, entry.name) in filled)
         ]
@@ -142,9 +145,12 @@ class ApplyDatabaseObjects(Step):
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> StepResult:
-        api, plan, objects = admin_api(call), call.context.plan, call.context.shared(BackedUpObjects).load()
+        api = admin_api(call)
+        plan = call.context.plan
+        objects = call.context.shared(BackedUpObjects).load()
         entries = [entry for entry in objects.entries if follows_databases(objects.load(entry), plan.pending)]
-        objects, admit = replace(objects, entries=entries, skipped=()), admission_filter(call.context)
+        objects = replace(objects, entries=entries, skipped=())
+        admit = admission_filter(call.context)
         _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.request.is_undo)
         comparison = verify_objects(api, objects, admit).without_owners()
         report_comparison(call, objects, comparison, refused)
@@ -182,7 +188,8 @@ class ApplyPatches(Step):
     category = StepCategory.OBJECTS
 
     def run(self, call: StepCall) -> None:
-        api, config = admin_api(call), call.context.config
+        api = admin_api(call)
+        config = call.context.config
         # Merged with those of `failover`, the user's patches keep their numbers.
         count = len(config.patches)
         reapply_patches(api, config.all_patches[:count])
@@ -216,7 +223,8 @@ class VerifyObjects(Step):
         context.shared(BackedUpObjects).load()
 
     def run(self, call: StepCall) -> VerifiedObjects:
-        api, context = admin_api(call), call.context
+        api = admin_api(call)
+        context = call.context
         nodes = context.shared(TargetMachines).node_names().values()
         cluster_api.wait_for_nodes(api, nodes, cluster_api.NODE_READY_SECONDS)
         objects = context.shared(BackedUpObjects).load()
@@ -255,7 +263,8 @@ def _wait_for_operators(api: KubeApi, call: StepCall, objects: SpooledObjects) -
 
 def _apply_remaining(api: KubeApi, context: RestoreContext, objects: SpooledObjects) -> Mapping[ObjectEntry, str]:
     """Apply the deferred objects, and retry refused objects now that operators and aggregated APIs run."""
-    refusal, pending = refusal_lookup(context), context.plan.pending
+    refusal = refusal_lookup(context)
+    pending = context.plan.pending
     refused = {entry: reason for entry in objects.entries if (reason := refusal(entry.selector))}
     withheld = {entry: reason for entry, reason in refused.items() if _would_start_empty(api, entry, pending)}
     entries = [
@@ -278,7 +287,8 @@ def _would_start_empty(api: KubeApi, entry: ObjectEntry, pending: PendingData) -
 
 def _comparison_filter(context: RestoreContext) -> Transform:
     """Skip the CloudNativePG Clusters that were not recreated, and bare pods that were lost with their node."""
-    admit, recreated = admission_filter(context), recreated_clusters(context)
+    admit = admission_filter(context)
+    recreated = recreated_clusters(context)
 
     def comparable(obj: Object) -> Object | None:
         if obj.get("kind") == stale_objects.CLUSTERS.kind and is_cnpg_cluster_or_pooler(obj):
@@ -303,7 +313,8 @@ class SuspendTransform:
     """A transform that suspends the given workloads and defers CloudNativePG's objects."""
 
     def __init__(self, suspended: frozenset[ObjectIdentity], admit: Transform) -> None:
-        self._suspended, self._admit = suspended, admit
+        self._suspended = suspended
+        self._admit = admit
 
     def __call__(self, obj: Object) -> Object | None:
         group_kind = fields.api_group(obj), fields.text(obj, "kind")
@@ -317,7 +328,8 @@ class NamespaceLabelTransform:
     """A transform that adds a rehearsal's labels to Namespace objects."""
 
     def __init__(self, labels: Mapping[str, str], admit: Transform) -> None:
-        self._labels, self._admit = labels, admit
+        self._labels = labels
+        self._admit = admit
 
     def __call__(self, obj: Object) -> Object | None:
         admitted = self._admit(obj)

@@ -200,7 +200,10 @@ class ObjectComparison:
         list_events: Callable[[str], Iterable[Object]] = lambda _: (),
     ) -> None:
         self._list_events = list_events
-        self._objects, self._transform, self._components, self._expired = objects, transform, components, expired
+        self._objects = objects
+        self._transform = transform
+        self._components = components
+        self._expired = expired
         self._lost_volumes = {entry.name for entry in objects.skipped if entry.skipped_by == SkipRule.LOST_VOLUME}
 
     def compare(self, kind: Resource, entries: Sequence[ObjectEntry], live: Iterable[Object]) -> KindVerification:
@@ -208,7 +211,8 @@ class ObjectComparison:
         remaining = {(entry.namespace, entry.name): entry for entry in entries}
         findings = _Findings()
         for item in live:
-            obj, key = with_type_meta(item, kind), (fields.namespace(item), fields.name(item))
+            obj = with_type_meta(item, kind)
+            key = (fields.namespace(item), fields.name(item))
             if key in remaining:
                 self._check(remaining.pop(key), obj, findings)
         for entry in remaining.values():

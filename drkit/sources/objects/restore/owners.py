@@ -107,10 +107,12 @@ def _restore_one(api: KubeApi, kinds: Mapping[tuple[str, str], Resource], depend
     if live is None:
         return None
     current = fields.items(live, "metadata", "ownerReferences")
-    added, problem = [], None
+    added = []
+    problem = None
     for reference in dependent.references:
         group, kind_name = _group_kind(reference)
-        kind, name = kinds.get((group, kind_name)), fields.text(reference, "name")
+        kind = kinds.get((group, kind_name))
+        name = fields.text(reference, "name")
         if _is_superseded(reference, current) or (kind and dependent.renamed and not kind.namespaced):
             continue
         if kind and (uid := _uid(api, kind, dependent.namespace, name)):

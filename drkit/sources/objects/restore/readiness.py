@@ -144,11 +144,13 @@ def unready_reason(obj: Object) -> str:
         return "its controller has not processed it yet"
     if obj.get("kind") == "DaemonSet":
         desired = fields.integer(status, "desiredNumberScheduled")
-        updated, ready = fields.integer(status, "updatedNumberScheduled"), fields.integer(status, "numberAvailable")
+        updated = fields.integer(status, "updatedNumberScheduled")
+        ready = fields.integer(status, "numberAvailable")
     else:
         replicas = fields.at(obj, "spec", "replicas")
         desired = replicas if isinstance(replicas, int) else 1
-        updated, ready = fields.integer(status, "updatedReplicas"), fields.integer(status, "availableReplicas")
+        updated = fields.integer(status, "updatedReplicas")
+        ready = fields.integer(status, "availableReplicas")
     if min(updated, ready) >= desired:
         return ""
     message = fields.condition(obj, "Available").get("message")

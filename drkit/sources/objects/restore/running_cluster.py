@@ -28,13 +28,15 @@ def waiting_for_data(api: KubeApi, context: RestoreContext, admit: Transform) ->
 
     It suspends workloads until ``ReleaseWorkloads``, and leaves a missing CloudNativePG Cluster to a later step.
     """
-    pending, awaited = context.plan.pending, _find_awaited(api, context)
+    pending = context.plan.pending
+    awaited = _find_awaited(api, context)
     missing = [cluster for cluster in pending.clusters if get_if_exists(api, CLUSTERS.object_path(*cluster)) is None]
 
     def transform(obj: Object) -> Object | None:
         if follows_databases(obj, pending) or (_is_cluster(obj) and fields.namespaced_name(obj) in missing):
             return None
-        admitted, sources = admit(obj), awaited.get(object_identity(obj))
+        admitted = admit(obj)
+        sources = awaited.get(object_identity(obj))
         return withhold(admitted, sources) if admitted and sources else admitted
 
     return transform
@@ -51,11 +53,13 @@ def _is_cluster(obj: Object) -> bool:
 
 
 def _find_awaited(api: KubeApi, context: RestoreContext) -> dict[ObjectIdentity, set[str]]:
-    backup, locations = context.shared(BackedUpObjects), context.data_locations()
+    backup = context.shared(BackedUpObjects)
+    locations = context.data_locations()
     if not locations:
         return {}
     objects = {kind: backup.of_kinds(kind) for kind in (*SUSPENDABLE_KINDS, CLUSTERS, SECRETS, CONFIG_MAPS)}
-    needed, awaited = workloads_without_data(objects, locations, locations.keys()), {}
+    needed = workloads_without_data(objects, locations, locations.keys())
+    awaited = {}
     for kind in SUSPENDABLE_KINDS:
         for obj in objects[kind]:
             live = get_if_exists(api, kind.object_path(*fields.namespaced_name(obj)))
@@ -67,7 +71,8 @@ def _find_awaited(api: KubeApi, context: RestoreContext) -> dict[ObjectIdentity,
 
 def list_object_changes(context: RestoreContext) -> Iterator[PlannedChange]:
     """Yield the selected objects that are missing or differ. Fields are named without their values."""
-    cluster, objects = context.shared(LiveObjects), context.shared(BackedUpObjects).load()
+    cluster = context.shared(LiveObjects)
+    objects = context.shared(BackedUpObjects).load()
     created = {entry.name for entry in objects.entries if entry.kind.kind == "Namespace"}
     for namespace in sorted({entry.namespace for entry in objects.entries if entry.namespace} | created):
         if namespace not in created and not cluster.has_namespace(namespace):

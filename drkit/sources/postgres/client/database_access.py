@@ -253,7 +253,9 @@ class LocalDumpProcess:
     def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
         self.directory = directory
         """The files of a directory dump."""
-        self._child, self._label, self._name = child, label, name
+        self._child = child
+        self._label = label
+        self._name = name
         assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
         self._stderr = process.TailReader(child.stderr)
 

@@ -103,7 +103,10 @@ class EntryAdapter:
     """
 
     def __init__(self, toc: Toc, session: SqlSession, details: DumpDetails, warnings: list[str]) -> None:
-        self._toc, self._session, self._details, self._warnings = toc, session, details, warnings
+        self._toc = toc
+        self._session = session
+        self._details = details
+        self._warnings = warnings
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
         tables = details.tables
@@ -189,7 +192,8 @@ class EntryAdapter:
 
     def settings(self, entry: TocEntry) -> str:
         """Return the statement that gives the current transaction the settings for the entry's expressions."""
-        owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
+        owner = self._toc.text(entry.owner)
+        schema = self._toc.text(entry.schema)
         is_refresh = entry.kind == "MATERIALIZED VIEW DATA"
         settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
         if is_refresh:

@@ -66,7 +66,9 @@ class EntryRunner:
     """Runs all entries as the restoring user."""
 
     def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession) -> None:
-        self._dump, self._program, self._session = dump, program, session
+        self._dump = dump
+        self._program = program
+        self._session = session
 
     def run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         """Restore the entries, and return the errors of those that PostgreSQL refused."""
@@ -107,7 +109,8 @@ class RestrictedRunner(EntryRunner):
 
     def __init__(self, dump: StoredDump, program: PgRestore, role: LoadRole, restricted: EntryRunner) -> None:
         super().__init__(dump, program, role.admin)
-        self._role, self._restricted = role, restricted
+        self._role = role
+        self._restricted = restricted
         entries = dump.toc.entries
         children = entry_code.find_extension_children(entries)
         self._only_parsed = {entry.id: entry for entry in entries if entry.kind in _ONLY_PARSED or entry.id in children}

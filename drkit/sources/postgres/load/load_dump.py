@@ -424,7 +424,8 @@ class DumpLoad:
 
     def _recreate_refused_tables(self, errors: list[RestoreError], *, generated: bool) -> list[RestoreError]:
         """Add the expressions of tables and domains one by one, to save the rows. Return the remaining errors."""
-        entries, expressions = [], []
+        entries = []
+        expressions = []
         for entry in filter(None, map(self._entry, errors)):
             definition, statements = split_expressions(self._toc.text(entry.definition), generated=generated)
             entries.append(replace(entry, definition=self._toc.encode(definition)) if statements else entry)
@@ -472,7 +473,8 @@ class DumpLoad:
             if not (obstacles or progress):
                 break
             removed += obstacles
-            previous, row_errors = row_errors, self._run([entry for entry, _ in refused])
+            previous = row_errors
+            row_errors = self._run([entry for entry, _ in refused])
             progress = bool(obstacles) or len(row_errors) < len(previous)
         for obstacle, entry in reversed(removed):
             self._restore_obstacle(obstacle, entry)
@@ -501,7 +503,8 @@ class DumpLoad:
         return remaining
 
     def _report_rows(self, entry: TocEntry, reason: str, lost: Sequence[range]) -> None:
-        count, name = sum(map(len, lost)), self._toc.name(entry)
+        count = sum(map(len, lost))
+        name = self._toc.name(entry)
         if name in self._tables:
             self.result.missing[self._tables[name]] = count
         lines = join_truncated([str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in lost], 20)
@@ -555,5 +558,6 @@ class DumpLoad:
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"
         if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view
-            what, reason = f"view {name.removesuffix(' _RETURN')}", f"{reason} (the view returns one row of nulls)"
+            what = f"view {name.removesuffix(' _RETURN')}"
+            reason = f"{reason} (the view returns one row of nulls)"
         self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement, advice=advice))

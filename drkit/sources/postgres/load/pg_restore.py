@@ -131,7 +131,8 @@ class LocalPgRestore:
                 file.writelines(blocks)
                 file.flush()
                 argv.append(f"/proc/self/fd/{file.fileno()}")
-                blocks, fds = (), (*fds, file.fileno())
+                blocks = ()
+                fds = (*fds, file.fileno())
             pool = stack.enter_context(ThreadPoolExecutor(1))
             child = process.spawn(
                 argv,
@@ -177,7 +178,8 @@ class StoredDump:
     """
 
     def __init__(self, content: Path | Callable[[], Generator[bytes]], size: int) -> None:
-        self._content, self._size = content, size
+        self._content = content
+        self._size = size
         self._streams = ExitStack()
         self._unread: DumpReader | None = None
         self.toc, self._unread = self._open()
@@ -250,8 +252,10 @@ class StoredDump:
             (self._content / "toc.dat").write_bytes(toc)
             status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
         elif any(entry.has_data for entry in entries):
-            reader, self._unread = self._unread or self._open()[1], None
-            size, data = len(toc) + self._size - reader.offset + len(suffix), reader.remainder()
+            reader = self._unread or self._open()[1]
+            self._unread = None
+            size = len(toc) + self._size - reader.offset + len(suffix)
+            data = reader.remainder()
             status, stderr = program.run(options, itertools.chain([toc], data, [suffix]), size, as_file=False)
             _drain(data)
         else:
@@ -324,11 +328,13 @@ def parse_errors(stderr: str) -> list[RestoreError]:
     """Return the errors of a run without ``--jobs``."""
     errors = []
     for message in _MESSAGE_START.split(stderr):
-        first_line, statement = message.partition("\n")[0], message.partition("\nCommand was: ")[2].strip()
+        first_line = message.partition("\n")[0]
+        statement = message.partition("\nCommand was: ")[2].strip()
         if message.startswith("error: COPY failed"):  # it quotes a row, never a statement
             statement = ""
         if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
-            ids, reason = _ENTRY_ID.findall(statement or first_line), _SERVER_ERROR.search(first_line)
+            ids = _ENTRY_ID.findall(statement or first_line)
+            reason = _SERVER_ERROR.search(first_line)
             server_message = reason[1] if reason else first_line.removeprefix("error: ")
             details = message.partition("\nCommand was: ")[0].removeprefix(first_line)
             errors.append(

@@ -135,7 +135,8 @@ def add_not_valid(session: SqlSession, statement: str) -> str:
 def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) -> list[range]:
     """Load the rows of a table that PostgreSQL accepts, and return the positions of the others, counted from 1."""
     lost: list[range] = []
-    first, refusals = 1, 0
+    first = 1
+    refusals = 0
     for rows in _batches(dump.table_data(entry)):
         refused = [range(len(rows))]
         while True:
@@ -162,7 +163,9 @@ def _split_count(spans: Iterable[range]) -> int:
 def _batches(blocks: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Yield the rows of COPY data, each with its newline."""
     rows: list[bytes] = []
-    partial, size, ended = bytearray(), 0, False
+    partial = bytearray()
+    size = 0
+    ended = False
     for block in blocks:  # read to the end, where the dump's checksum is compared
         partial += block
         if ended or b"\n" not in block:
@@ -174,7 +177,8 @@ def _batches(blocks: Iterable[bytes]) -> Iterator[list[bytes]]:
         partial, size = bytearray(rest), size + len(partial) + _ROW_OVERHEAD_BYTES * len(lines)
         if size >= _BATCH_BYTES and rows:
             yield rows
-            rows, size = [], 0
+            rows = []
+            size = 0
     if rows:
         yield rows
 

@@ -61,7 +61,9 @@ class SchemaPrivileges:
     """
 
     def __init__(self, session: SqlSession, toc: Toc, details: DumpDetails) -> None:
-        self._session, self._toc, self._details = session, toc, details
+        self._session = session
+        self._toc = toc
+        self._details = details
         self._original: Schemas = details.schemas
         self._prepared: set[str] = set()
         self._revocations: list[str] = []
@@ -83,7 +85,8 @@ class SchemaPrivileges:
         """
         if self._session.execute(_IS_CLOSED).fetchall():
             self._add_missing_grants()
-        public, owner = self._original.get("public", {}), self._details.properties["owner"]
+        public = self._original.get("public", {})
+        owner = self._details.properties["owner"]
         if public.get("owner") == _DATABASE_OWNER:
             privileges = [privilege for privilege in _PRIVILEGES if [owner, privilege] not in public["grants"]]
             self._revocations += self._lend([("public", owner)], privileges)
@@ -119,9 +122,11 @@ class SchemaPrivileges:
 
     def describe_differences(self) -> list[str]:
         """Return a warning for each schema that existed before the load, and is not like the original now."""
-        schemas, warnings = read_schemas(self._session), []
+        schemas = read_schemas(self._session)
+        warnings = []
         for name in sorted(self._prepared & schemas.keys()):
-            current, original = schemas[name], self._original[name]
+            current = schemas[name]
+            original = self._original[name]
             # Since version 15, public belongs to the database's owner.
             if current["grants"] != original["grants"] or current["owner"] not in (original["owner"], _DATABASE_OWNER):
                 warnings.append(f"the existing schema {name} has {_describe(current)}; it had {_describe(original)}")
@@ -143,7 +148,8 @@ class SchemaPrivileges:
                 query = _IS_NOT_GRANTED.format(
                     schema=quote_literal(schema), role=quote_literal(role), privilege=quote_literal(privilege)
                 )
-                what, recipient = f"{privilege} on schema {quote_identifier(schema)}", quote_identifier(role)
+                what = f"{privilege} on schema {quote_identifier(schema)}"
+                recipient = quote_identifier(role)
                 if self._session.execute(query).fetchall():
                     try_statement(self._session, f"grant {what} to {recipient}")
                     revocations.append(f"revoke {what} from {recipient}")

@@ -127,8 +127,10 @@ def _donor_paths(cluster: Ref) -> list[str]:
 
 
 def _donor_objects(cluster: Ref, spec: Object, image: str) -> list[Object]:
-    labels, secret_names = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
-    user, group = spec.get("postgresUID", _DEFAULT_UID_AND_GID), spec.get("postgresGID", _DEFAULT_UID_AND_GID)
+    labels = {"drkit.dev/recovered": cluster.name}
+    secret_names = _certificate_secrets(cluster, spec)
+    user = spec.get("postgresUID", _DEFAULT_UID_AND_GID)
+    group = spec.get("postgresGID", _DEFAULT_UID_AND_GID)
     keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
     files = [{"secret": {"name": name, "items": [{"key": key, "path": key} for key in items]}} for name, items in keys]
     container = {
@@ -171,7 +173,8 @@ def _remove_donor(api: KubeClient, cluster: Ref) -> None:
 def _start_donor(api: KubeClient, cluster: Ref, spec: Object, physical: Mapping[str, str]) -> None:
     """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
     _remove_donor(api, cluster)
-    paths, name = _donor_paths(cluster), _donor_name(cluster)
+    paths = _donor_paths(cluster)
+    name = _donor_name(cluster)
     policies = list_if_served(api, paths[-1].rpartition("/")[0])
     if any("Egress" in fields.items(policy, "spec", "policyTypes") for policy in policies):
         raise SourceFailed("a network policy restricts outgoing connections in its namespace")

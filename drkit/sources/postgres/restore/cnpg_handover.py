@@ -66,7 +66,8 @@ class AwaitDatabaseReplicas(Step):
 
 
 def _finish_cluster(call: StepCall, cluster: Ref) -> KubeRefused | None:
-    api, path = admin_api(call), PostgresView.resource.object_path(*cluster)
+    api = admin_api(call)
+    path = PostgresView.resource.object_path(*cluster)
 
     def try_patch() -> KubeRefused | None:
         try:

@@ -54,7 +54,8 @@ def remove_old_cluster(
         KubeRefused: the API server rejects a request.
     """
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
-    existing, record = get_if_exists(api, path), get_if_exists(api, record_path(cluster))
+    existing = get_if_exists(api, path)
+    record = get_if_exists(api, record_path(cluster))
     replacement = recorded_replacement(record, restore_id)
     if existing is not None and is_created_by(existing, restore_id):
         return replacement.warnings if replacement is not None else ()

@@ -78,7 +78,8 @@ def build_replacement(
         restore_id: becomes part of the ``serverName`` under which the Cluster archives its own backups.
     """
     manifest, warnings = restored_cluster(original, restore_id)
-    spec, metadata = manifest["spec"], manifest["metadata"]
+    spec = manifest["spec"]
+    metadata = manifest["metadata"]
     method, options = _find_bootstrap(spec)
     secret = str(fields.at(options, "secret", "name") or f"{metadata['name']}-app")
     login = _read_login(secret, secrets)
@@ -103,7 +104,8 @@ def build_replacement(
 def restored_cluster(original: Object, restore_id: str) -> tuple[Object, list[str]]:
     """Return a Cluster as a finished restore leaves it, and a warning for each difference from the original."""
     manifest = strip_generated_fields(original)
-    metadata, spec = dict(manifest["metadata"]), dict(fields.mapping(manifest, "spec"))
+    metadata = dict(manifest["metadata"])
+    spec = dict(fields.mapping(manifest, "spec"))
     metadata.pop("finalizers", None)  # they applied to the old Cluster only
     annotations = fields.mapping(metadata, "annotations")
     metadata["annotations"] = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}

@@ -79,7 +79,8 @@ class RecreateCluster(Step):
         return created.replace(refused=by_selector(self._create_poolers(call)))
 
     def _build_replacement(self, call: StepCall) -> ReplacementCluster:
-        context, backup = call.context, call.context.shared(BackedUpObjects)
+        context = call.context
+        backup = call.context.shared(BackedUpObjects)
         secrets = [secret for secret in backup.of_kinds(SECRETS) if fields.namespace(secret) == self.cluster.namespace]
         original = admission_filter(context)(backup.find_cnpg_cluster(self.cluster)) or {}
         replacement = build_replacement(original, secrets, planned_databases(context, self.cluster), context.restore_id)
@@ -88,7 +89,8 @@ class RecreateCluster(Step):
         return replacement
 
     def _create(self, call: StepCall, replacement: ReplacementCluster | None) -> CreatedCluster:
-        api, refusal = admin_api(call), refusal_lookup(call.context)
+        api = admin_api(call)
+        refusal = refusal_lookup(call.context)
         reason = refusal(_CLUSTER_DEFINITION) or refusal(f"manifests/-/namespaces/{self.cluster.namespace}")
         if reason and not call.is_retry:
             raise PrerequisiteRefused(

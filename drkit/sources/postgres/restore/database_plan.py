@@ -67,7 +67,8 @@ class DatabaseRestorer(TableRestorer):
         single_table.recorded_rows(entry, single_table.table_names(table)[0])
 
     def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
-        entry, destination = context.sources[source], _find_table_destination(context, source)
+        entry = context.sources[source]
+        destination = _find_table_destination(context, source)
         origin = DumpOrigin(context.vaults[entry.vault], context.config.staging or Path(gettempdir()), task)
         created, rows = single_table.restore_table(TargetDatabase(destination, entry), origin, table)
         point = context.plan.point_of(source)
@@ -189,7 +190,8 @@ def _warn_of_empty_clusters(draft: PlanDraft, restored: int) -> None:
 
 def _match_databases(draft: PlanDraft, sources: Sequence[SourceEntry]) -> dict[str, SourceEntry]:
     """Return the source for each of the target's databases that gets one."""
-    target, names = draft.request.target, [database.name for database in draft.target.databases]
+    target = draft.request.target
+    names = [database.name for database in draft.target.databases]
     destinations = {source.name: match_database(source.name, names) for source in sources}
     if isinstance(draft.target, LiveTarget):  # a similar name is another live database
         destinations = {name: found if name == f"database/{found}" else None for name, found in destinations.items()}
@@ -298,7 +300,8 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
 
 
 def _find_table_destination(context: RestoreContext, source: str) -> RestoreDestination:
-    config, to = context.config, context.plan.target
+    config = context.config
+    to = context.plan.target
     to = "" if to and isinstance(context.target, LiveTarget) else to
     is_cnpg = source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
     if not to and is_cnpg and (api := connect_cluster(config.cluster)):

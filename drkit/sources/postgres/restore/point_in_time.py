@@ -71,7 +71,8 @@ class RecoverFromWal(RecoveryStep):
         return _start_recovery(context).describe()
 
     def run(self, call: StepCall) -> RecoveredPoints:
-        context, recovery = call.context, _start_recovery(call.context)
+        context = call.context
+        recovery = _start_recovery(call.context)
         try:
             points = recovery.recover(physical=self.keep_files)
         except DrkitError as error:
@@ -127,7 +128,10 @@ class PointInTimeRecovery:
     def __init__(
         self, archive: WalArchive, catalog: Catalog, request: RestoreRequest, earlier_errors: str | None = None
     ) -> None:
-        self._archive, self._catalog, self._request, self._earlier_errors = archive, catalog, request, earlier_errors
+        self._archive = archive
+        self._catalog = catalog
+        self._request = request
+        self._earlier_errors = earlier_errors
         self._stack = ExitStack()
         self._accepts_any = request.accept_data_loss and earlier_errors is None
         self._dumps = _newest_dumps(catalog, request.at)
@@ -167,7 +171,8 @@ class PointInTimeRecovery:
             DrkitError: there is a loss that the user has not accepted. The hint names the choices.
         """
         wait_for_archivers(self._archive, self._request.at or datetime.now(UTC))
-        subjects, points = self._choose(), list[Descriptor]()
+        subjects = self._choose()
+        points = list[Descriptor]()
         self._settle()
         while subjects:
             servers: dict[object, list[_Subject]] = {}
@@ -176,7 +181,8 @@ class PointInTimeRecovery:
                 servers.setdefault((window.record.name, window.timeline, subject.time), []).append(subject)
             points += [point for group in servers.values() for point in self._recover_server(group, physical=physical)]
             self._settle()
-            subjects, self._dropped = self._dropped, []
+            subjects = self._dropped
+            self._dropped = []
         return points
 
     def _report_absence(self, absence: DrkitError) -> None:
@@ -195,7 +201,8 @@ class PointInTimeRecovery:
         The option accepts the first losses that come up, since an attempt without it reports exactly those. With
         ``--resume``, it accepts those that an earlier attempt has reported.
         """
-        losses, self._losses = self._losses, []
+        losses = self._losses
+        self._losses = []
         reported = self._earlier_errors or ""
         if not all(self._accepts_any or mask(loss.message.partition(": ")[0] + ": ") in reported for loss in losses):
             accepted = "".join(f"{text}\n" for text in self.warnings if text.startswith(_ACCEPTED))
@@ -208,18 +215,22 @@ class PointInTimeRecovery:
         self._accepts_any &= not losses
 
     def _choose(self) -> list[_Subject]:
-        listing, failure = WalListing(), None
+        listing = WalListing()
+        failure = None
         try:
             listing = self._list()
         except DrkitError as error:
             failure = error
         self.warnings += dict.fromkeys(listing.damage.values())
         self._is_damaged = bool(listing.damage)
-        config, at, subjects = self._archive.config, self._request.at, []
+        config = self._archive.config
+        at = self._request.at
+        subjects = []
         entries = {source_of(entry): entry for entry in config.databases}
         archived = {source for record in listing.records for mark in record.marks for source in mark.sources}
         for source in sorted({*archived, *map(source_of, config.wal_databases)}):
-            history, entry = read_history(listing, source), entries.get(source)
+            history = read_history(listing, source)
+            entry = entries.get(source)
             required, takes_all = self._select(history, entry)
             if not (required or takes_all):
                 continue
@@ -246,7 +257,8 @@ class PointInTimeRecovery:
 
     def _select(self, history: SourceHistory, entry: Database | None) -> tuple[list[str], bool]:
         """Return the sources that must exist, and whether all others of a cluster are requested as well."""
-        source, only = history.source, self._request.only
+        source = history.source
+        only = self._request.only
         is_cluster = source.count("/") > 1
         candidates = {source}
         if is_cluster:
@@ -277,7 +289,8 @@ class PointInTimeRecovery:
 
     def _as_seen_by_server(self, source: str) -> DumpChoice:
         """Add the server's identity and time: if its clock is behind, a dump only seems newer than the WAL."""
-        dump, verifier = self._dumps[source], signing.load_verifier(self._archive.config)
+        dump = self._dumps[source]
+        verifier = signing.load_verifier(self._archive.config)
         descriptor = open_descriptor(self._catalog.find(dump.point), self._archive.vaults, verifier)
         for details in (DumpDetails.of(entry) for entry in descriptor.sources if entry.name == source):
             if details.server_identity.isdigit():
@@ -312,10 +325,12 @@ class PointInTimeRecovery:
     def _create_point(
         self, server: RecoveredServer, stream: str, subjects: Sequence[_Subject], *, physical: bool
     ) -> Descriptor:
-        point, time = archive_names.new_point_id(server.time), format_timestamp(server.time)
+        point = archive_names.new_point_id(server.time)
+        time = format_timestamp(server.time)
         directory = self._stack.enter_context(create_point_directory(point))
         recovered_dumps.reopen_databases(server)
-        roles, files = recovered_dumps.dump_roles(server, f"globals/{stream}", directory), {}
+        roles = recovered_dumps.dump_roles(server, f"globals/{stream}", directory)
+        files = {}
         self.warnings += roles.details["warnings"]
         if physical and subjects[0].takes_all and server.can_be_cloned:
             files = recovered_dumps.export_files(server, directory)
@@ -323,7 +338,8 @@ class PointInTimeRecovery:
             self.warnings.append(f"{stream} is loaded from dumps: it has tablespaces, or another CPU than this machine")
         sources = []
         for subject in subjects:
-            prefix, names = f"{subject.history.source}/", list(subject.required)
+            prefix = f"{subject.history.source}/"
+            names = list(subject.required)
             if subject.takes_all:
                 names += [prefix + name for name in recovered_dumps.open_databases(server)]
                 names += [
@@ -332,7 +348,8 @@ class PointInTimeRecovery:
             sources += [self._dump(server, subject, name, directory) for name in dict.fromkeys(names)]
         # A clone would not have the databases that come from elsewhere.
         details = {"passwords": True, "physical": files if all(source.ok for source in sources) else {}}
-        created, cluster = server.time.replace(microsecond=0), self._archive.config.cluster.name
+        created = server.time.replace(microsecond=0)
+        cluster = self._archive.config.cluster.name
         entries = (*sources, roles.replace(details=details))
         descriptor = Descriptor(
             id=point, cluster=cluster, created=created, finished=created, sources=entries, versions={}
@@ -345,7 +362,8 @@ class PointInTimeRecovery:
 
     def _dump(self, server: RecoveredServer, subject: _Subject, source: str, directory: Path) -> SourceEntry:
         """Return a source's dump, or a failed entry, for which the restore takes the next best point."""
-        history, dump = subject.history, self._dumps.get(source)
+        history = subject.history
+        dump = self._dumps.get(source)
         if source in self._decided or (dump and dump.time > server.time):
             return _placeholder(source)
         configured = history.database_of(source, server.time)

@@ -61,7 +61,8 @@ def dump_database(server: RecoveredServer, source: str, name: str, directory: Pa
     except psycopg.Error as error:
         raise SourceFailed(f"the recovered database failed: {public_reason(str(error))}") from None
     with open_dump(_RecoveredDatabase(scratch.dsn(name), None, (), scratch=scratch), checksums=checksums) as dump:
-        entry, details = _save_source(dump, source, "database.dump", directory), dump.details()
+        entry = _save_source(dump, source, "database.dump", directory)
+        details = dump.details()
     if not server.has_own_locales:  # the substitutes print amounts of money as this locale does
         details["session"]["lc_monetary"] = "C"
     warnings = [f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}"] if unlogged else []
@@ -115,7 +116,9 @@ def _run_client(
 
 
 def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
-    path, digest, size = directory / archive_names.slug(source), hashlib.sha256(), 0
+    path = directory / archive_names.slug(source)
+    digest = hashlib.sha256()
+    size = 0
     with path.open("xb") as file:
         while block := os.read(stream.fileno(), _BLOCK_BYTES):
             size += file.write(block)

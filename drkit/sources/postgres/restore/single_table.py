@@ -41,7 +41,8 @@ _COLUMN = re.compile(r'((?:"[^"]*")+|[a-z0-9_]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])
 
 def table_names(request: TableRequest) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return schema and name of the original and of the new table, or raise ``UsageError``."""
-    old, new = split_identifiers(request.table), split_identifiers(request.new_name)
+    old = split_identifiers(request.table)
+    new = split_identifiers(request.new_name)
     if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
         raise UsageError("--table and --as each need a table name", "such as: --table public.orders --as orders_old")
     old = ("public", *old)[-2:]
@@ -64,7 +65,8 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
         RestoreFailed: PostgreSQL refused a statement.
     """
     old, new = table_names(request)
-    source, server = database.source, current_server(database.destination)
+    source = database.source
+    server = current_server(database.destination)
     row_counts = recorded_rows(source, old)
     find_new = f"select to_regclass({quote_literal(_quote(new))})::text"
     with database_session(server) as session:

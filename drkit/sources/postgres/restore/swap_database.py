@@ -139,7 +139,8 @@ def _hand_over(server: DatabaseServer, original_owner: str) -> Mapping[str, Any]
 def _rename_live(session: SqlSession, second: SqlSession, server: DatabaseServer, kept: str) -> None:
     (oid,) = fetch_one(session, "select oid from pg_database where datname = " + quote_literal(server.database))  # noqa: S608 - quoted
     clients = f"from pg_stat_activity where datid = {int(oid)} and usename is not null"
-    rename, refusal = f"alter database {quote_identifier(server.database)} rename to {quote_identifier(kept)}", ""
+    rename = f"alter database {quote_identifier(server.database)} rename to {quote_identifier(kept)}"
+    refusal = ""
     session.execute("set local lock_timeout = '10s'")
     with process.thread_pool(1, "rename") as pool:
         renaming = pool.submit(session.execute, rename)

@@ -135,9 +135,11 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: Em
     """
     options = run_options(name, "postgres", write=directory, read=dumps)
     if isinstance(start, EmptySeed):
-        initdb, server = initdb_command("initdb", _DATA), postgres_command("postgres", _DATA, directory, start.settings)
+        initdb = initdb_command("initdb", _DATA)
+        server = postgres_command("postgres", _DATA, directory, start.settings)
     else:
-        initdb, server = [], ["sh", "-c", start]
+        initdb = []
+        server = ["sh", "-c", start]
     script = _SCRIPT.format(initdb=shlex.join(initdb), postgres=shlex.join(server))
     return [*options, image, "-c", script]
 

@@ -39,7 +39,9 @@ _SETTINGS = {
 }
 
 
-FULL, INCREMENTAL, SEGMENTS = "full", "incremental", "segments"
+FULL = "full"
+INCREMENTAL = "incremental"
+SEGMENTS = "segments"
 _IGNORED_FILES = frozenset(
     {"postgresql.auto.conf", "standby.signal", "recovery.signal", "recovery.conf", "postmaster.pid", "tablespace_map"}
 )

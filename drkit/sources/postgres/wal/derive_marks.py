@@ -67,7 +67,10 @@ class ReceivedWal:
 
     def _scan(self, start: WalMark, following: WalMark | None) -> Iterator[WalMark]:
         """Yield a mark before and after each ``DROP DATABASE``, and without a following mark one at the end."""
-        last, position, databases, drops = (start.lsn, start.time), start.lsn, start.databases, 0
+        last = (start.lsn, start.time)
+        position = start.lsn
+        databases = start.databases
+        drops = 0
         began: dict[int, tuple[int, datetime]] = {}
 
         def mark_at(lsn: int, time: datetime) -> WalMark:

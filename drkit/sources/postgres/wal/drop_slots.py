@@ -28,7 +28,8 @@ def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
     """
     path = state.state_dir() / WAL / f"{slug(config.cluster.name)}.slots.json"
     file: StateFile[dict[str, Database]] = StateFile(path, dict[str, Database], default={})
-    streams, recorded = configured_streams(config), file.read()
+    streams = configured_streams(config)
+    recorded = file.read()
     remaining = {stream.name: stream.entries[0] for stream in streams}
     current_entries = {source_of(entry): entry for entry in config.databases}
     for name in recorded.keys() - remaining.keys():

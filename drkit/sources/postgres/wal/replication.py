@@ -221,10 +221,12 @@ class WalPrimary:
 
         ((xid,),) = session.execute(_COMMIT)
         (commits,) = session.execute(_RECENT_COMMITS)
-        floor, now = read_position(), self._read_clock(session)
+        floor = read_position()
+        now = self._read_clock(session)
         databases = list(read_oids(session).items())
         session.execute(_COMMIT)
-        lsn, (system, timeline, history) = read_position(), self.identify(session)
+        lsn = read_position()
+        (system, timeline, history) = self.identify(session)
         # Makes the server flush up to the position, and proves that no failover came before the line above.
         session.execute(_COMMIT)
         return WalMark(
@@ -254,8 +256,11 @@ class WalPrimary:
         """
         import psycopg  # noqa: PLC0415 - slow import
 
-        dsn, stopped, reporting = self._dsn_of_session(session), threading.Event(), threading.Lock()
-        clock, since = self._read_clock(session), time.monotonic()
+        dsn = self._dsn_of_session(session)
+        stopped = threading.Event()
+        reporting = threading.Lock()
+        clock = self._read_clock(session)
+        since = time.monotonic()
 
         def run() -> None:
             if stopped.wait(self.heartbeat_seconds):
@@ -292,7 +297,8 @@ class WalPrimary:
         """Return the later timeline on which another host of the connection string runs the same system, or 0."""
         import psycopg  # noqa: PLC0415 - slow import
 
-        dsn, timelines = self.logins[0], [0]
+        dsn = self.logins[0]
+        timelines = [0]
         lists = {key: dsn.parameters[key].split(",") for key in ("host", "hostaddr", "port") if key in dsn.parameters}
         count = max(map(len, lists.values()), default=0)
         for index in range(count) if count > 1 else ():

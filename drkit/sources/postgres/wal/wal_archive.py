@@ -135,7 +135,8 @@ class WalArchive:
 
     def parts(self) -> list[ArchivedPart]:
         """Return the archives of the trusted records. A base backup comes before the empty archive with its record."""
-        comments, parts = self._comments(), []
+        comments = self._comments()
+        parts = []
         for record in self._decode(comments).records:
             entry = _data_entry(record)
             if record.base:
@@ -145,7 +146,9 @@ class WalArchive:
         return parts
 
     def _decode(self, comments: Mapping[str, str]) -> WalListing:
-        records, untrusted, verifier = [], {}, signing.load_verifier(self.config)
+        records = []
+        untrusted = {}
+        verifier = signing.load_verifier(self.config)
         for name, comment in comments.items():
             try:
                 payload = decode_record("wal", comment, verifier)["zlib"]
@@ -163,7 +166,8 @@ class WalArchive:
 
     def _comments(self) -> dict[str, str]:
         """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
-        vault, path = self.vaults[WAL], state.cache_dir() / WAL / f"{self.directory.name}.json"
+        vault = self.vaults[WAL]
+        path = state.cache_dir() / WAL / f"{self.directory.name}.json"
         file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
         pattern = re.compile(rf"{self.prefix(WAL)}[\w-]+")
         cached = file.read()

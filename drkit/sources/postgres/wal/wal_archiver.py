@@ -45,7 +45,8 @@ _STALL_SECONDS = 300.0
 _MIN_FREE_BYTES = 512 * 1024**2
 _CONFIRM_SECONDS = 10.0
 _RETRY_SECONDS = 5.0
-_POLL_SECONDS, _IDLE_POLL_SECONDS = 0.2, 0.5
+_POLL_SECONDS = 0.2
+_IDLE_POLL_SECONDS = 0.5
 _POD_HEARTBEAT_SECONDS = 3.0
 """No restore reads the spool of a pod, so frequent heartbeats would only cost a percent of a core."""
 _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
@@ -94,7 +95,8 @@ class WalArchiver:
     """The receiver and uploader of one stream's WAL. The caller must hold the spool's lock."""
 
     def __init__(self, archive: WalArchive, stream: WalStream) -> None:
-        self._archive, self._stream = archive, stream
+        self._archive = archive
+        self._stream = stream
         self.spool = WalSpool(archive, stream.name)
         self._connection = ExitStack()
         self._receiver: _Receiver | None = None
@@ -143,7 +145,8 @@ class WalArchiver:
 
     def wait(self, since: float, *, failed: bool) -> bool:
         """Wait until the next batch is due or the receiver has exited. Return whether a batch was requested."""
-        request, receiver = self.spool.directory / "request", self._receiver
+        request = self.spool.directory / "request"
+        receiver = self._receiver
         poll(
             lambda: request.exists() or (receiver and (receiver.child.poll() is not None or self._disk_is_full())),
             seconds=_RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic(),
@@ -161,7 +164,8 @@ class WalArchiver:
         if self._receiver and self._disk_is_full():
             self.close()
         receiver = self._receiver = self._receiver or self._connect(started)
-        primary, last = receiver.primary, receiver.newest
+        primary = receiver.primary
+        last = receiver.newest
         if receiver.child.poll() is not None:
             raise self._explain_stop(receiver)
         with primary.session() as session:
@@ -181,13 +185,15 @@ class WalArchiver:
             raise self._explain_stop(receiver)
         receiver.add_mark(started, mark)
         if position != receiver.position:
-            receiver.position, receiver.advanced_at = position, time.monotonic()
+            receiver.position = position
+            receiver.advanced_at = time.monotonic()
         elif time.monotonic() - receiver.advanced_at > _STALL_SECONDS:
             raise SourceFailed(f"{self._stream.name}: no WAL has arrived for {_STALL_SECONDS:.0f} s", transient=True)
         return receiver
 
     def _explain_stop(self, receiver: _Receiver) -> SourceFailed:
-        name, reason = self._stream.name, process.tail(receiver.stderr.text()) or "it is not connected to the primary"
+        name = self._stream.name
+        reason = process.tail(receiver.stderr.text()) or "it is not connected to the primary"
         if _SEGMENT_REMOVED.search(reason) and marks_of(receiver.chain.records):
             self._broken_chain = receiver.chain.name
             return SourceInterrupted(f"{name}: the server has removed WAL that was not archived: there is a gap")
@@ -217,7 +223,8 @@ class WalArchiver:
             child = primary.start(session, "pg_receivewal", *options)
             self._connection.callback(process.stop, child)
         assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        stderr, pending = process.TailReader(child.stderr), [(started, mark)]
+        stderr = process.TailReader(child.stderr)
+        pending = [(started, mark)]
         receiver = _Receiver(primary=primary, child=child, stderr=stderr, chain=chain, newest=mark, pending=pending)
         self._connection.enter_context(receiver.heartbeats)
         return receiver
@@ -226,7 +233,8 @@ class WalArchiver:
         """Continue the newest chain or start one. An empty partial segment tells pg_receivewal where to begin."""
         starts = {record.marks[0].time: record.chain for record in records if record.marks}
         chain = self.spool.chain(starts[max(starts)] if starts else "none", records)
-        earlier, segment = marks_of(chain.records), None
+        earlier = marks_of(chain.records)
+        segment = None
         if earlier and not is_own_restore(earlier[-1], mark):
             mark = mark.replace(diverged=chain.name == self._diverged_chain)
             if reason := find_divergence(earlier, mark):
@@ -250,7 +258,8 @@ def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, ackn
     Some stored WAL is received again: only a comparison reveals a server that was rolled back and has caught up.
     That is not needed if the slot's position, ``acknowledged``, shows that this server has sent all of it.
     """
-    end, fork = stored.end_from(last.segment, last), dict(current.history).get(last.timeline)
+    end = stored.end_from(last.segment, last)
+    fork = dict(current.history).get(last.timeline)
     if fork is None and end > current.lsn:
         return None
     # drkit may have received WAL that never reached the standby that was promoted.
@@ -290,7 +299,8 @@ def archive_now(archive: WalArchive, stream: WalStream) -> tuple[str, WalMark]:
 
 def _run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> BatchAttempt:
     """Run ``work`` as the spool's owner, or else have the owner attempt a batch. Return the status afterwards."""
-    since, requested = datetime.now(UTC), False
+    since = datetime.now(UTC)
+    requested = False
 
     def outcome() -> BatchAttempt | None:
         nonlocal requested
@@ -323,7 +333,8 @@ def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, Wal
         if any(timedelta() <= now - window.record.created < BASE_INTERVAL for window in windows):
             return start, None
         manifests = directory / "manifests"
-        name, parent = archive.new_name(WAL), _find_parent(archive, stream, windows, manifests)
+        name = archive.new_name(WAL)
+        parent = _find_parent(archive, stream, windows, manifests)
         try:
             stored = _store_base(archive, stream, start, manifests / (parent or name), incremental=bool(parent))
         except SourceFailed as error:
@@ -391,7 +402,8 @@ def _store_base(
         try:
             running = LocalDumpProcess(child, stream.name, "pg_basebackup")
             with background_stream(copy_and_save_manifest, running.abort, running.finish) as output:
-                name, store = archive.new_name("base"), archive.vaults[vault].store
+                name = archive.new_name("base")
+                store = archive.vaults[vault].store
                 watchdog = Watchdog(archive.config.stall_timeout)  # all dumps wait for this vault
                 return watchdog.run_here(lambda: store(name, output, file_name="base.tar", progress=task.update))
         finally:
@@ -405,10 +417,12 @@ def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
 
 
 def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    last_error, requested = "", False
+    last_error = ""
+    requested = False
     with closing(WalArchiver(archive, stream)) as archiver, archiver.spool.lock(math.inf):
         while True:
-            started, message = time.monotonic(), ""
+            started = time.monotonic()
+            message = ""
             try:
                 if not archiver.store_batch(even_if_idle=requested or bool(last_error)):
                     continue
@@ -426,7 +440,8 @@ def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
 
 def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
     """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
-    spool, covered = WalSpool(archive, stream.name), ("", 0, 0)
+    spool = WalSpool(archive, stream.name)
+    covered = ("", 0, 0)
     while True:
         status = spool.last_attempt.read()
         current = (status.chain, status.mark.timeline, status.mark.lost_slots) if status.mark else covered

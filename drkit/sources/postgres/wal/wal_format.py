@@ -18,18 +18,24 @@ from typing import BinaryIO, NamedTuple
 from drkit.sources.postgres.wal.wal_marks import WalMark
 
 PARTIAL_SUFFIX = ".partial"
-PAGE_HEADER_BYTES, SEGMENT_HEADER_BYTES = 24, 40
+PAGE_HEADER_BYTES = 24
+SEGMENT_HEADER_BYTES = 40
 
 _PAGE = struct.Struct("<2xH4xQI")  # flags, address, bytes left of a record from the previous page
-_CONTINUES, _LONG_HEADER = 1, 2
-_HEADER_BYTES, _CRC_OFFSET = 24, 20
+_CONTINUES = 1
+_LONG_HEADER = 2
+_HEADER_BYTES = 24
+_CRC_OFFSET = 20
 _MAX_KEPT_BYTES = 1024**2
 _MAX_PAGE_BYTES = 2**16
 _FRAGMENT_BYTES = {252: 5, 253: 3}  # a top-level transaction, a replication origin
 _SHORT_DATA = 255
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 # Pairs of a resource manager and its operation.
-_SHUTDOWN, _SWITCH, _PROMOTION, _CREATE_TABLESPACE = (0, 0x00), (0, 0x40), (0, 0x90), (5, 0x00)
+_SHUTDOWN = (0, 0x00)
+_SWITCH = (0, 0x40)
+_PROMOTION = (0, 0x90)
+_CREATE_TABLESPACE = (5, 0x00)
 _COMMITS = frozenset({(1, 0x00), (1, 0x80), (1, 0x30), (1, 0xB0)})
 _DATABASE_CHANGES = frozenset({(4, 0x00), (4, 0x10), (4, 0x20)})
 
@@ -94,7 +100,9 @@ class WalReader:
     """The segments in a directory, along the history of a mark."""
 
     def __init__(self, directory: Path, names: Collection[str], history: WalMark) -> None:
-        self._directory, self._names, self._history = directory, names, history
+        self._directory = directory
+        self._names = names
+        self._history = history
         self._page = lru_cache(maxsize=2)(self._read_page)
 
     def entries(self, position: int) -> Iterator[WalEntry]:
@@ -112,7 +120,9 @@ class WalReader:
                 yield entry
 
     def _read_entry(self, position: int, length: int) -> tuple[int, WalEntry | None]:
-        size, data, spans = self._history.page_bytes, b"", list[tuple[int, int]]()
+        size = self._history.page_bytes
+        data = b""
+        spans = list[tuple[int, int]]()
         while length:
             page = self._page(position // size)
             if page is None or (spans and not page.continued_bytes):  # after a crash, new entries replace the rest
@@ -122,7 +132,8 @@ class WalReader:
             if len(data) < _MAX_KEPT_BYTES:
                 data += page.content[position % size : position % size + count]
                 spans.append((position, count))
-            position, length = position + count, length - count
+            position = position + count
+            length = length - count
         operation = data[17], data[16] & 0xF0
         end = _align(position, self._history.segment_bytes if operation == _SWITCH else 8)
         return end, WalEntry(end, operation, data, spans)
@@ -174,7 +185,8 @@ def _align(position: int, boundary: int) -> int:
 
 
 def _checksum(entry: bytes) -> bytes:
-    table, value = _crc32c_table(), 0xFFFFFFFF
+    table = _crc32c_table()
+    value = 0xFFFFFFFF
     for byte in entry[_HEADER_BYTES:] + entry[:_CRC_OFFSET]:
         value = table[(value ^ byte) & 0xFF] ^ (value >> 8)
     return (value ^ 0xFFFFFFFF).to_bytes(4, "little")

@@ -131,7 +131,8 @@ def _clip_windows(windows: Iterable[RecoveryWindow], periods: Sequence[ChainPeri
     """Leave out the times at which the source may have been on another server. Its first server had it all along."""
     for window in windows:
         for period in (period for period in periods if period.chain == window.record.chain):
-            first, last = (0, 0, 0.0) if period is periods[0] else period.marks[0].order, period.marks[-1].order
+            first = (0, 0, 0.0) if period is periods[0] else period.marks[0].order
+            last = period.marks[-1].order
             if first <= window.marks[0].order and window.marks[-1].order <= last:
                 yield window
             elif marks := [mark for mark in window.marks if first <= mark.order <= last]:
@@ -141,7 +142,8 @@ def _clip_windows(windows: Iterable[RecoveryWindow], periods: Sequence[ChainPeri
 def _find_changes(listing: WalListing, periods: Sequence[ChainPeriod]) -> list[HistoryChange]:
     changes: list[HistoryChange] = []
     for old, new in pairwise(periods):
-        last, first = old.marks[-1], new.marks[0]
+        last = old.marks[-1]
+        first = new.marks[0]
         is_accepted = any(record.accepts and last.time <= record.accepts for record in listing.streams[new.stream])
         if is_accepted or is_own_restore(last, first):
             changes.clear()
@@ -174,11 +176,14 @@ def choose_recovery(
     history: SourceHistory, config: Config, at: datetime | None = None, dump: DumpChoice | None = None
 ) -> RecoveryChoice:
     """Return how to get a source's state at a time, or its newest state, and how the result would fall short."""
-    source, windows, warnings = history.source, windows_for(history.windows, at), list[str]()
+    source = history.source
+    windows = windows_for(history.windows, at)
+    warnings = list[str]()
     reached = min(windows[0].end, at or windows[0].end) if windows else None
     if dump and (reached is None or dump.time > reached):
         warnings.append(f"{source}: no WAL reaches its dump of {format_timestamp(dump.time)}, so that is restored")
-        windows, reached = [], dump.time
+        windows = []
+        reached = dump.time
     losses = list(_refuse_changes(history, reached, None if windows else dump))
     wanted = at or history.last_seen
     if reached is None or wanted is None or reached < wanted:
@@ -206,7 +211,8 @@ def refuse_fallback(source: str, error: DrkitError, dump: DumpChoice | None) -> 
 
 def combine_losses(losses: Sequence[DrkitError], consequence: str) -> DrkitError:
     """Return one error with all losses, because one option accepts them all."""
-    messages, hints = dict.fromkeys(loss.message for loss in losses), dict.fromkeys(loss.hint for loss in losses)
+    messages = dict.fromkeys(loss.message for loss in losses)
+    hints = dict.fromkeys(loss.hint for loss in losses)
     return type(losses[0])("\n".join((*messages, consequence)), "\n".join(hints))
 
 
@@ -321,7 +327,8 @@ def predict_absence(
     """Yield the loss if the marks on both sides of a time show that a source's database is missing."""
     for window in choice.windows[:1]:
         time = min(at or window.end, window.end)
-        name, marks = history.database_of(source, time), history.marks_until(window, time)
+        name = history.database_of(source, time)
+        marks = history.marks_until(window, time)
         if name and not any(locate_database(name, marks, mark.databases) for mark in window.marks_around(time)):
             yield refuse_absence(source, time, last_existence(history, name, time), dump)
 

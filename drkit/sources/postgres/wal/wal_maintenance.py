@@ -40,7 +40,8 @@ class ContinuousWal:
     name: str = WAL
 
     def back_up(self) -> dict[str, StreamBackup]:
-        results, reporter = {}, self.archive.reporter
+        results = {}
+        reporter = self.archive.reporter
         if self.archive.config.is_remote_control:  # a slot has one client: the archiver in the cluster
             return {}
         for stream in configured_streams(self.archive.config):
@@ -86,7 +87,8 @@ class ContinuousWal:
         result = []
         for stream in dict.fromkeys(change.stream for _, change in changes):
             own = {f"{source}: {change.message}": change.ended for source, change in changes if change.stream == stream}
-            name, now = self.archive.new_name(WAL), datetime.now(UTC)
+            name = self.archive.new_name(WAL)
+            now = datetime.now(UTC)
             record = WalRecord(name=name, stream=stream, chain="", created=now, accepts=max(own.values()))
             result.append(ChangedHistory(stream, "; ".join(own), partial(self.archive.store, record)))
         return result
@@ -115,7 +117,8 @@ def _entry_status(
     lag = min((max(0, round((now - window.end).total_seconds())) for window in history.windows), default=None)
     own = tuple(f"{name}:" for name in {stream, *history.streams})
     problems = [text for name, text in listing.damage.items() if name in listing.untrusted or text.startswith(own)]
-    attempt, is_behind = WalSpool(archive, stream).last_attempt.read(), lag is None or lag > MAX_LAG_SECONDS
+    attempt = WalSpool(archive, stream).last_attempt.read()
+    is_behind = lag is None or lag > MAX_LAG_SECONDS
     hint = "drkit runbook archives-missing" if problems else "drkit check"
     if lag and is_behind:
         problems.append(f"the archived WAL is {lag} s behind")

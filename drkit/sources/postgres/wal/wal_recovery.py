@@ -104,7 +104,8 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
     """
     import psycopg  # noqa: PLC0415 - slow import
 
-    stream, recovery = window.record.stream, _Recovery(archive, window, min(at or window.end, window.end))
+    stream = window.record.stream
+    recovery = _Recovery(archive, window, min(at or window.end, window.end))
     with ExitStack() as stack:
         with archive.reporter.task(f"recovering {stream} from its base backup and WAL"):
             scratch = recovery.start(stack)
@@ -116,11 +117,14 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
 
 class _Recovery:
     def __init__(self, archive: WalArchive, window: RecoveryWindow, at: datetime) -> None:
-        self._archive, self._window, self._at = archive, window, at
+        self._archive = archive
+        self._window = window
+        self._at = at
         self._before, self._after = window.marks_around(at)
         if self._before.time == at:  # the WAL after the mark may be damaged
             self._after = self._before
-        self._server, self._stop = self._before.server, self._before.floor
+        self._server = self._before.server
+        self._stop = self._before.floor
         self._optional = {
             **self._server.settings,
             **(WITH_TIMESCALEDB.settings if self._server.has_timescaledb else {}),
@@ -163,7 +167,9 @@ class _Recovery:
         )
 
     def _fetch(self, directory: Path) -> None:
-        segments, mark, first = directory / SEGMENTS, self._after, self._window.base.start.segment
+        segments = directory / SEGMENTS
+        mark = self._after
+        first = self._window.base.start.segment
         segments.mkdir()
         history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
         (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
@@ -195,7 +201,8 @@ class _Recovery:
     def _fetch_intact(self, records: Sequence[WalRecord], names: Sequence[str], directory: Path) -> None:
         """Do without a damaged archive if others have its WAL, or if the recovery ends before it."""
         while damaged := _fetch_segments(self._archive, records, names, directory):
-            records, error = [record for record in records if record.name not in damaged], damaged[min(damaged)]
+            records = [record for record in records if record.name not in damaged]
+            error = damaged[min(damaged)]
             end = StoredSegments(records).end_from(self._window.base.start.segment, self._after)
             if end < self._after.lsn:
                 raise VerificationFailed(error.message, self._damage(end).hint) from error
@@ -205,7 +212,8 @@ class _Recovery:
         """Return the end of the last commit at or before the time."""
         stop = position = self._before.floor
         for entry in reader.entries(position):
-            position, time = entry.end, entry.time if entry.is_commit else None
+            position = entry.end
+            time = entry.time if entry.is_commit else None
             if position > self._after.lsn or (time and time > self._at):
                 return stop
             stop = position if time else stop
@@ -256,7 +264,9 @@ def _find_login(scratch: ScratchServer, mark: WalMark) -> str:
 
 def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed, stack: ExitStack) -> ScratchServer:
     """Prefer the cluster's own image, which has its extensions, locales and collation versions."""
-    config, staging, reporter = archive.config.postgresql, archive.config.staging, archive.reporter
+    config = archive.config.postgresql
+    staging = archive.config.staging
+    reporter = archive.reporter
     if (
         server.image
         and "scratch_image" not in config.model_dump(exclude_defaults=True)
@@ -282,7 +292,9 @@ def _fetch_segments(
     archive: WalArchive, records: Sequence[WalRecord], names: Sequence[str], directory: Path
 ) -> dict[str, VerificationFailed]:
     """Replace the segments, and return the error of each damaged record. With any, the segments are unusable."""
-    stored, needed, damaged = StoredSegments(records), dict[str, set[str]](), {}
+    stored = StoredSegments(records)
+    needed = dict[str, set[str]]()
+    damaged = {}
     for name in names:
         (directory / name).write_bytes(b"")
         for record in stored.records_for(name):

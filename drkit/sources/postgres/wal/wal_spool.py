@@ -64,7 +64,8 @@ class WalSpool:
     """The WAL of one stream on this machine."""
 
     def __init__(self, archive: WalArchive, stream: str) -> None:
-        self._archive, self._stream = archive, stream
+        self._archive = archive
+        self._stream = stream
         self.directory = archive.directory / "streams" / archive_names.slug(stream)
         self.last_attempt = _attempt_file(self.directory)
 
@@ -87,7 +88,10 @@ class ChainSpool:
     """The directory of one chain. It keeps only the records of its own segments, however long the retention is."""
 
     def __init__(self, archive: WalArchive, stream: str, directory: Path, records: Sequence[WalRecord]) -> None:
-        self._archive, self._stream, self.directory, self.name = archive, stream, directory, directory.name
+        self._archive = archive
+        self._stream = stream
+        self.directory = directory
+        self.name = directory.name
         self.records = [record for record in records if record.chain == self.name]
         self.newest_mark: StateFile[WalMark | None] = StateFile(directory / "mark.json", WalMark, default=None)
         self.heartbeat = _heartbeat_file(directory)
@@ -105,11 +109,14 @@ class ChainSpool:
         Raises:
             WalDiverged: a segment contradicts the vault.
         """
-        newest, heartbeat, stored = self.newest_mark.read(), self.heartbeat.read(), StoredSegments(self.records)
+        newest = self.newest_mark.read()
+        heartbeat = self.heartbeat.read()
+        stored = StoredSegments(self.records)
         files = {path.stem: not path.suffix for path in self.directory.glob("*") if _SEGMENT.fullmatch(path.name)}
         sizes = {name: self._measure(name, stored.last_piece(name), complete=files[name]) for name in sorted(files)}
         sizes = {name: size for name, size in sizes.items() if size}
-        last, marks = marks_of(self.records)[-1:], []
+        last = marks_of(self.records)[-1:]
+        marks = []
         if newest and sizes:
             received = ReceivedWal(self.directory, sizes, newest, heartbeat)
             reached = filter(received.reaches, (*written, newest))
@@ -142,7 +149,8 @@ class ChainSpool:
     def store(self, written: Sequence[WalMark]) -> None:
         """Store the new WAL as a batch, or merge the batches if that is due."""
         self._forget_old_records()
-        content, stored = self.describe(written), StoredSegments(self.records)
+        content = self.describe(written)
+        stored = StoredSegments(self.records)
         if len(self._covered_batches(content)) >= MERGE_BATCHES or len(self._complete) > self._pieces_per_archive():
             self.merge(written)
             return
@@ -187,16 +195,19 @@ class ChainSpool:
         return [record for record in batches if all(is_covered(*item) for item in record.pieces.items())]
 
     def _new_record(self, pieces: dict[str, SegmentPiece], marks: Sequence[WalMark]) -> WalRecord:
-        name, now = self._archive.new_name(WAL), datetime.now(UTC)
+        name = self._archive.new_name(WAL)
+        now = datetime.now(UTC)
         return WalRecord(
             name=name, stream=self._stream, chain=self.name, created=now, pieces=pieces, marks=tuple(marks)
         )
 
     def _upload(self, pieces: Mapping[str, SegmentPiece], marks: Sequence[WalMark], *, merged: bool) -> None:
         """Store archives of limited size. No mark is stored before its WAL."""
-        items, limit = list(pieces.items()), self._pieces_per_archive()
+        items = list(pieces.items())
+        limit = self._pieces_per_archive()
         while items or marks:
-            part, items = dict(items[:limit]), items[limit:]
+            part = dict(items[:limit])
+            items = items[limit:]
             count = 0 if items else _MAX_MARKS
             self._upload_record(self._new_record(part, marks[:count]).replace(merged=merged))
             marks = marks[count:]

@@ -66,7 +66,8 @@ class WalStream:
     @contextmanager
     def connect(self) -> Iterator[WalPrimary]:
         """Yield the current primary."""
-        first, bin_dirs = self.entries[0], tuple(self.config.postgresql.bin_dirs)
+        first = self.entries[0]
+        bin_dirs = tuple(self.config.postgresql.bin_dirs)
         slot = "drkit_" + hashlib.sha256(f"{self.config.cluster.name}/{self.name}".encode()).hexdigest()[:12]
         if isinstance(first, CnpgDatabase):
             with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
@@ -119,7 +120,9 @@ def configured_streams(config: Config) -> list[WalStream]:
         servers.setdefault(hashlib.sha256(address.encode()).hexdigest()[:12], []).append(entry)
     path = state.state_dir() / WAL / f"{archive_names.slug(config.cluster.name)}.streams.json"
     file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
-    recorded, streams, names = file.read(), dict[str, WalStream](), dict[str, str]()
+    recorded = file.read()
+    streams = dict[str, WalStream]()
+    names = dict[str, str]()
     for address in sorted(servers, key=lambda address: address not in recorded):
         keys = [address, *map(source_of, servers[address])]
         own = keys[1].removeprefix("database/")

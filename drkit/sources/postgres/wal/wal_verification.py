@@ -106,7 +106,8 @@ def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
 
 def choose_time(windows: Sequence[RecoveryWindow]) -> datetime:
     """Return any recoverable time of the WAL's last day, each with the same probability."""
-    end, chance = max(window.end for window in windows), random.SystemRandom()
+    end = max(window.end for window in windows)
+    chance = random.SystemRandom()
     pairs = {(max(old.time, end - _DAY), new.time) for window in windows for old, new in pairwise(window.marks)}
     periods = [(start, stop - start) for start, stop in pairs if start < stop]
     if not periods:
@@ -118,7 +119,8 @@ def choose_time(windows: Sequence[RecoveryWindow]) -> datetime:
 def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: datetime) -> list[str]:
     """Recover to a time, and return how the result differs from what the primary reported or contradicts itself."""
     window = windows_for(windows, time)[0]
-    label, indexes = f"{window.record.stream}, recovered to {format_timestamp_ms(time)}", 0
+    label = f"{window.record.stream}, recovered to {format_timestamp_ms(time)}"
+    indexes = 0
     with recover(archive, window, time) as recovered:
         with closing(PsycopgSession(recovered.scratch.dsn(recovered.login).connect())) as session:
             fingerprints.prepare_session(session)
@@ -172,7 +174,8 @@ def _create_own_extension(session: SqlSession, name: str) -> bool:
 def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[_KnownRows]:
     since = max(window.end for window in windows) - _DAY
     servers = {source for window in windows for source in window.marks[-1].sources}
-    dumps, verifier = [], signing.load_verifier(archive.config)
+    dumps = []
+    verifier = signing.load_verifier(archive.config)
     for point in catalog.points:
         names = {item.name for item in point.complete_sources if any(source_matches(item.name, own) for own in servers)}
         for source in (
@@ -197,7 +200,8 @@ def _dumped_database(windows: Sequence[RecoveryWindow], source: str, time: datet
 
 
 def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
-    stream, dumps = windows[0].record.stream, _reachable_dumps(archive, catalog, windows)
+    stream = windows[0].record.stream
+    dumps = _reachable_dumps(archive, catalog, windows)
     if not dumps:
         archive.reporter.note(f"{stream}: no rows were compared: the WAL reaches no recent dump of the primary")
         return []

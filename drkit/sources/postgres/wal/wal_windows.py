@@ -80,7 +80,8 @@ class StoredSegments:
 
     def records_for(self, name: str) -> list[WalRecord]:
         """Return the fewest records that have a segment from its start to its first missing byte."""
-        chosen, reached = list[WalRecord](), SegmentPiece()
+        chosen = list[WalRecord]()
+        reached = SegmentPiece()
         while True:
             adjacent = (record for record in self._records.get(name, ()) if record.pieces[name].start <= reached.end)
             best = max(adjacent, key=lambda record: (record.pieces[name].extent, record.created), default=None)
@@ -158,12 +159,14 @@ def recovery_windows(records: Iterable[WalRecord]) -> list[RecoveryWindow]:
 
 
 def _chain_windows(records: Sequence[WalRecord]) -> Iterator[RecoveryWindow]:
-    names, stored = {"", *(record.name for record in records)}, StoredSegments(records)
+    names = {"", *(record.name for record in records)}
+    stored = StoredSegments(records)
     timelines = [list(marks) for _, marks in groupby(marks_of(records), attrgetter("timeline"))]
     for record in records:
         if (base := record.base) is None or base.parent not in names:
             continue
-        reached, has_gap = [], False
+        reached = []
+        has_gap = False
         for marks in (marks for marks in timelines if marks[-1].includes(base.end)):
             later = [base.end] if marks[0].timeline == base.end.timeline else []
             later += marks[bisect_right(marks, base.end.order, key=attrgetter("order")) :]
@@ -193,7 +196,8 @@ def expired_records(records: Sequence[WalRecord], days: int, now: datetime) -> l
 
     At least ``days`` base backups stay, so that neither a wrong clock nor a long outage empties the archive.
     """
-    cutoff, usable = now - timedelta(days=days), {window.record.name for window in recovery_windows(records)}
+    cutoff = now - timedelta(days=days)
+    usable = {window.record.name for window in recovery_windows(records)}
     by_age = sorted(records, key=attrgetter("created"))
     bases = [(record, record.base) for record in by_age if record.base and record.name in usable]
     if not bases:

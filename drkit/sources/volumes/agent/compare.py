@@ -65,11 +65,13 @@ def compare_chunks(repository: OpenRepository, path: str, chunks: Chunks) -> Ite
     """Yield whether each chunk is at its place in a file."""
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
-        last, last_id = None, b""
+        last = None
+        last_id = b""
         for chunk in chunks:
             repository.controller.steps += 1
             if (data := os.read(handle, chunk.size)) != last:  # a hole is hashed once
-                last, last_id = data, repository.key.id_hash(data)
+                last = data
+                last_id = repository.key.id_hash(data)
             yield last_id == chunk.id
     finally:
         os.close(handle)

@@ -17,7 +17,11 @@ from contextlib import suppress
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, encode_frame, read_frames
 
 STOPPED = "Borg was stopped by a signal"
-_REQUEST_IDENTITIES, _IDENTITIES, _SIGN_REQUEST, _SIGNATURE, _FAILURE = 11, 12, 13, 14, 5
+_REQUEST_IDENTITIES = 11
+_IDENTITIES = 12
+_SIGN_REQUEST = 13
+_SIGNATURE = 14
+_FAILURE = 5
 """Message numbers of the SSH agent protocol (draft-miller-ssh-agent)."""
 _CLEANUP_SECONDS = 55
 _REPORTS_PER_ELAPSED_TIME = 60
@@ -36,7 +40,8 @@ class Controller:
         self.done: Callable[[], int] = lambda: 0
         self.steps = 0
         self._frames = read_frames(os.fdopen(os.dup(0), "rb").read)
-        self._output, self._lock = os.fdopen(sys.stdout.fileno(), "wb", closefd=False), threading.Lock()
+        self._output = os.fdopen(sys.stdout.fileno(), "wb", closefd=False)
+        self._lock = threading.Lock()
         self._signatures: queue.Queue[str] = queue.Queue()
         self._relayed: RelayedServer | None = None
 
@@ -95,7 +100,8 @@ class Controller:
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
     def _report_progress(self, longest_interval: float) -> None:
-        started, last = time.monotonic(), (0, 0, 0)
+        started = time.monotonic()
+        last = (0, 0, 0)
         while True:
             time.sleep(min(longest_interval, max(1, (time.monotonic() - started) / _REPORTS_PER_ELAPSED_TIME)))
             # Borg counts nothing while it rebuilds its cache, but then it computes.
@@ -108,8 +114,12 @@ class RelayedServer:
     """``borg serve`` on drkit's side, with the attributes of ``subprocess.Popen`` that Borg uses."""
 
     def __init__(self, controller: Controller) -> None:
-        (requests, stdin), (stdout, self._responses), (stderr, self._errors) = os.pipe(), os.pipe(), os.pipe()
-        self.stdin, self.stdout, self.stderr = os.fdopen(stdin, "wb"), os.fdopen(stdout, "rb"), os.fdopen(stderr, "rb")
+        (requests, stdin) = os.pipe()
+        (stdout, self._responses) = os.pipe()
+        (stderr, self._errors) = os.pipe()
+        self.stdin = os.fdopen(stdin, "wb")
+        self.stdout = os.fdopen(stdout, "rb")
+        self.stderr = os.fdopen(stderr, "rb")
         self._closed = threading.Event()
         controller.send({"connect": True})
         threading.Thread(target=self._forward, args=(requests, controller), daemon=True).start()

@@ -196,7 +196,8 @@ class _SparseAwareChunker:
     """Gives a file with large holes to Borg's fixed chunker, the only one that does not read them."""
 
     def __init__(self, default: Any) -> None:
-        self._default, self._sparse = default, get_chunker("fixed", _SPARSE_BLOCK_BYTES, 0, sparse=True)
+        self._default = default
+        self._sparse = get_chunker("fixed", _SPARSE_BLOCK_BYTES, 0, sparse=True)
 
     def chunkify(self, file: None, handle: int) -> Any:
         status = os.fstat(handle)

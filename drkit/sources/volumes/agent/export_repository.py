@@ -15,7 +15,8 @@ from drkit.sources.volumes.agent.read import MANIFEST_ID, batches
 from drkit.sources.volumes.agent.repository import OpenRepository, VolumeRepository
 
 _MAGIC = b"BORG_SEG"
-_PUT, _COMMIT = 0, 2
+_PUT = 0
+_COMMIT = 2
 _HEADER_BYTES = 9
 _SEGMENTS_PER_DIRECTORY = 1000
 _CONFIG = """[repository]

@@ -48,12 +48,15 @@ class VolumeExtraction:
         self.files = 0
         self.refused: dict[str, str] = {}
         self.inexact: list[str] = []
-        self._archive, self._repository, self._is_wanted = archive, archive.repository, select
+        self._archive = archive
+        self._repository = archive.repository
+        self._is_wanted = select
         self._differing: dict[str, Chunks] = {}
         self._link_sources: dict[str, str] = {}
         """For each item that has hard links, the first of its names that was selected."""
         self._unread: list[bytes] = []
-        self._done, self._is_continued = 0, has_files()
+        self._done = 0
+        self._is_continued = has_files()
 
     def run(self) -> None:
         """Extract, verify and flush the files.
@@ -62,7 +65,8 @@ class VolumeExtraction:
             TaskFailed: the file system is full or broken, or returns other data than it was given.
         """
         borg = self._archive.borg
-        borg.cwd, self._repository.controller.done = ".", lambda: self._done
+        borg.cwd = "."
+        self._repository.controller.done = lambda: self._done
         if self._is_continued:
             self._remove_others()
         with suppress(OSError):
@@ -130,10 +134,12 @@ class VolumeExtraction:
 
     def _download(self, ids: list[bytes]) -> Iterator[bytes]:
         """Yield the chunks of a file. They are hashed only once, when the file is read back."""
-        last_id, data = b"", b""
+        last_id = b""
+        data = b""
         for count, encrypted in enumerate(self._repository.objects.get_many(ids, is_preloaded=True)):
             if ids[count] != last_id:
-                last_id, data = ids[count], self._repository.key.decrypt(None, encrypted)
+                last_id = ids[count]
+                data = self._repository.key.decrypt(None, encrypted)
             self._done += len(data)
             self._unread.clear()
             yield data
@@ -195,7 +201,8 @@ def load(repository: VolumeRepository, *, archive: str, archive_id: str) -> Mess
 def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) -> Message:
     """Compare a volume with an archive, without changing it."""
     with repository.open() as opened:
-        others, is_equal = {path for path, _ in Walk(repository.controller).below()}, True
+        others = {path for path, _ in Walk(repository.controller).below()}
+        is_equal = True
         for item, chunks in opened.archive(archive, archive_id).items():
             others.discard(item.path)
             is_equal = is_equal and compare.is_equal(opened, item, chunks)
@@ -204,7 +211,8 @@ def is_loaded(repository: VolumeRepository, *, archive: str, archive_id: str) ->
 
 def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths: Sequence[str]) -> Message:
     """Extract only files, directories and symlinks, for this user alone: a pod's files are untrusted."""
-    is_requested, missing = selection(paths), set(paths)
+    is_requested = selection(paths)
+    missing = set(paths)
 
     def select(item: Item) -> bool:
         missing.discard(item.path)
@@ -212,7 +220,8 @@ def unpack(repository: VolumeRepository, *, archive: str, archive_id: str, paths
             item.mode = stat.S_IFMT(item.mode) | (0o700 if stat.S_ISDIR(item.mode) or item.mode & 0o100 else 0o600)
         elif not stat.S_ISLNK(item.mode):
             return False
-        item.uid, item.gid = os.geteuid(), os.getegid()
+        item.uid = os.geteuid()
+        item.gid = os.getegid()
         for name in ("xattrs", "acl_access", "acl_default", "bsdflags"):
             if name in item:
                 delattr(item, name)

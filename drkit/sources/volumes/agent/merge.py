@@ -65,12 +65,14 @@ def merge(
         added = sides.current.keys() - sides.backup.keys() - {*stale}
         if exact:
             stale += sorted(name for name in added if parents(name)[0] not in added)
-        files, problems = 0, []
+        files = 0
+        problems = []
         if writes or stale or find(STAGING):
             with open_staging() as staging:
                 extraction = staging.fill(stored, writes)
                 staging.publish([name for name in writes if name not in extraction.refused], stale, last=sides.logs)
-            files, problems = extraction.files, extraction.describe_problems()
+            files = extraction.files
+            problems = extraction.describe_problems()
         if prefer == "backup":
             problems += _restore_directories(stored, sides.directories, paths)
     kept = sides.current.keys() - sides.equal - {*writes, *stale} - (added if exact else set())
@@ -78,11 +80,14 @@ def merge(
 
 
 def _read_sides(archive: VolumeArchive, paths: Sequence[str], walk: Walk) -> Sides:
-    sides, is_requested, first_chunks = Sides(), selection(paths), {}
+    sides = Sides()
+    is_requested = selection(paths)
+    first_chunks = {}
     companions = {_database_of(path) + suffix for path in paths for suffix in ("", *_LOG_SUFFIXES)}
     for item, chunks in archive.items():
         if is_requested(item.path) or item.path in companions:
-            sides.backup[item.path], first_chunks[item.path] = stat.S_ISDIR(item.mode), chunks[:1]
+            sides.backup[item.path] = stat.S_ISDIR(item.mode)
+            first_chunks[item.path] = chunks[:1]
             if status := find(item.path):
                 sides.current[item.path] = status
                 are_directories = sides.backup[item.path] and stat.S_ISDIR(status.st_mode)
@@ -118,7 +123,8 @@ def _has_permissions(directory: Item, status: os.stat_result) -> bool:
 
 def _restore_directories(archive: VolumeArchive, directories: Sequence[Item], paths: Sequence[str]) -> list[str]:
     """Restore the owners, modes and attributes of the directories at or below the paths, and return the problems."""
-    failed, requested = [], set(paths)
+    failed = []
+    requested = set(paths)
     for item in directories:
         if requested.isdisjoint((item.path, *parents(item.path))):
             continue
@@ -153,7 +159,9 @@ def select_changes(sides: Sides, *, prefer: str) -> tuple[list[str], list[str]]:
         TaskFailed: files differ and the user has not chosen a side, only one side is a directory, or a database
             would get a log from another time.
     """
-    backup, current, logs = sides.backup, sides.current, sides.logs
+    backup = sides.backup
+    current = sides.current
+    logs = sides.logs
     writes = [name for name in backup if name not in sides.equal]
     conflicts = [name for name in writes if name in current]
     _refuse(

@@ -38,7 +38,8 @@ class TaskFailed(Exception):
 
     def __init__(self, error: str, message: str, hint: str = "") -> None:
         super().__init__(message)
-        self.error, self.hint = error, hint
+        self.error = error
+        self.hint = hint
 
 
 def encode_frame(content: Message | bytes) -> bytes:
@@ -64,5 +65,6 @@ def read_frames(read: Callable[[int], bytes]) -> Iterator[Message | bytes]:
 
 def format_names(names: list[str]) -> str:
     """Return the first few names for a message, and the number of the others."""
-    shown, others = names[:5], names[5:]
+    shown = names[:5]
+    others = names[5:]
     return ", ".join(shown) + (f" and {len(others)} more" if others else "")

@@ -36,7 +36,8 @@ class VolumeRepository:
     """
 
     def __init__(self, access: RepositoryAccess, controller: Controller, scratch: Path) -> None:
-        self.access, self.controller = access, controller
+        self.access = access
+        self.controller = controller
         shell = access.shell
         if access.login:
             public_key, known_hosts = access.login
@@ -78,7 +79,8 @@ class VolumeRepository:
             pass
 
     def _connect(self, *, lock: bool) -> Any:
-        location, wait = Location(self.access.url), max(1, round(self.access.lock_wait))
+        location = Location(self.access.url)
+        wait = max(1, round(self.access.lock_wait))
         if location.proto != "ssh":
             return Repository(location.path, lock_wait=wait, lock=lock)
         return BatchingRepository(location, lock_wait=wait, lock=lock, args=ParsedOptions(debug_topics=[]))
@@ -106,7 +108,10 @@ class OpenRepository:
     """A repository with its key."""
 
     def __init__(self, objects: Any, manifest: Any, key: Any, controller: Controller) -> None:
-        self.objects, self.key, self.controller, self._manifest = objects, key, controller, manifest
+        self.objects = objects
+        self.key = key
+        self.controller = controller
+        self._manifest = manifest
 
     def has(self, name: str, archive_id: str) -> bool:
         archive = self._manifest.archives.get(name)
@@ -129,7 +134,8 @@ class VolumeArchive:
     """The files of one backup."""
 
     def __init__(self, borg: Any, repository: OpenRepository) -> None:
-        self.borg, self.repository = borg, repository
+        self.borg = borg
+        self.repository = repository
 
     def items(self) -> Iterator[tuple[Item, Chunks]]:
         """Yield each item with its content, which for a hard link is that of an earlier item."""
@@ -160,7 +166,8 @@ class _Tree:
         self._link_targets: dict[str, Chunks] = {}
 
     def add(self, item: Item) -> Chunks:
-        path, is_directory = item.path, stat.S_ISDIR(item.mode)
+        path = item.path
+        is_directory = stat.S_ISDIR(item.mode)
         parent, slash, name = path.rpartition("/")
         is_inside = parent in self._directories and name not in {"", ".", ".."} and not (slash and parent in {"", "."})
         is_valid = (is_inside or path == ".") and "\0" not in name and (is_directory or path not in self._directories)

@@ -65,7 +65,8 @@ class Walk:
             os.close(handle)
 
     def _list(self, path: str, handle: int) -> list[Entry]:
-        names, prefix = os.listdir(handle), "" if path == "." else f"{path}/"
+        names = os.listdir(handle)
+        prefix = "" if path == "." else f"{path}/"
         if CACHE_TAG_NAME in names and dir_is_cachedir(path):
             self.caches.append(path)
             names = [CACHE_TAG_NAME]
@@ -109,11 +110,14 @@ class Listing:
             ]
             hasher.update(marshal.dumps(states, _MARSHAL_VERSION))
             self._add(batch, since)
-        self.digest, self.mounts, self.caches = hasher.hexdigest(), walk.mounts, walk.caches
+        self.digest = hasher.hexdigest()
+        self.mounts = walk.mounts
+        self.caches = walk.caches
 
     def _add(self, entries: list[Entry], since: int) -> None:
         sizes = [status.st_size for _, status in entries if stat.S_ISREG(status.st_mode)]
-        self.files, self.bytes = self.files + len(sizes), self.bytes + sum(sizes)
+        self.files = self.files + len(sizes)
+        self.bytes = self.bytes + sum(sizes)
         self.changed_at = max(self.changed_at, *[status.st_ctime_ns for _, status in entries])
         for path, status in entries:
             if stat.S_ISDIR(status.st_mode):

@@ -41,7 +41,8 @@ _OPENSSL_TIMEOUT_SECONDS = 60.0
 
 def build_shared_objects(spec: ClusterSpec) -> dict[str, Object]:
     """Return the objects that all instances share, by API path."""
-    core, namespace = "/api/v1", f"namespaces/{spec.namespace}"
+    core = "/api/v1"
+    namespace = f"namespaces/{spec.namespace}"
     rbac = f"/apis/rbac.authorization.k8s.io/v1/{namespace}"
     by_path = {
         f"{core}/{namespace}/serviceaccounts/{spec.name}": {
@@ -345,7 +346,8 @@ def decode_secret(secret: Object) -> dict[str, str]:
 
 
 def _generate_certificate(stem: str, inputs: Mapping[str, str], *options: str) -> dict[str, str]:
-    certificate, key = f"{stem}.crt", f"{stem}.key"
+    certificate = f"{stem}.crt"
+    key = f"{stem}.key"
     with tempfile.TemporaryDirectory() as directory:
         for name, text in inputs.items():
             Path(directory, name).write_text(text, encoding="ascii")

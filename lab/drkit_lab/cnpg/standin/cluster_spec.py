@@ -16,7 +16,8 @@ INSTANCE_LABEL = "cnpg.io/instanceName"
 INSTANCE_ROLE_LABEL = "cnpg.io/instanceRole"
 OLD_ROLE_LABEL = "role"
 POD_ROLE_LABEL = "cnpg.io/podRole"
-PRIMARY, REPLICA = "primary", "replica"
+PRIMARY = "primary"
+REPLICA = "replica"
 API_VERSION = "postgresql.cnpg.io/v1"
 
 REPLICATION_USER = "streaming_replica"
@@ -150,13 +151,15 @@ class ClusterSpec:
 
 def parse_cluster(cluster: Object) -> ClusterSpec:
     """Parse a Cluster object. The API server has already checked the required fields."""
-    metadata, spec = cluster["metadata"], cluster["spec"]
+    metadata = cluster["metadata"]
+    spec = cluster["spec"]
     name = metadata["name"]
     clone = spec.get("bootstrap", {}).get("pg_basebackup")
     initdb: Object = next(iter(spec.get("bootstrap", {}).values()), {})
     external = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
     database = initdb.get("database") or "app"
-    postgresql, roles = spec.get("postgresql", {}), spec.get("managed", {}).get("roles", ())
+    postgresql = spec.get("postgresql", {})
+    roles = spec.get("managed", {}).get("roles", ())
     return ClusterSpec(
         namespace=metadata["namespace"],
         name=name,

@@ -111,7 +111,8 @@ def sync_passwords(applied: dict[str, str]) -> None:
 
 def has_integrated_pooler() -> bool:
     """Return whether the Cluster's status lists a pooler's Secret; False while the API server does not answer."""
-    host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+    host = os.environ["KUBERNETES_SERVICE_HOST"]
+    port = int(os.environ["KUBERNETES_SERVICE_PORT"])
     path = f"/apis/postgresql.cnpg.io/v1/namespaces/{os.environ['NAMESPACE']}/clusters/{os.environ['CLUSTER_NAME']}"
     try:
         context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
@@ -158,7 +159,8 @@ def run_patroni() -> int:
 
 def clone() -> int:
     """Apply ``bootstrap.pg_basebackup``. As in CloudNativePG, the source's configuration is replaced."""
-    source, data = json.loads((SETTINGS / "bootstrap.json").read_text())["source"], Path(os.environ["PGDATA"])
+    source = json.loads((SETTINGS / "bootstrap.json").read_text())["source"]
+    data = Path(os.environ["PGDATA"])
     password = {"PGPASSWORD": Path(source.pop("password")).read_text()} if "password" in source else {}
     argv = ["pg_basebackup", "-D", str(data), "-v", "-w", "-d", f"postgresql://?{urlencode(source, quote_via=quote)}"]
     status = subprocess.run(argv, env={**os.environ, **password}, check=False).returncode
@@ -177,7 +179,8 @@ def bootstrap() -> int:
     if app is None:
         log("the cluster's secrets are not mounted")
         return 1
-    owner, database = quote_identifier(initdb["owner"]), quote_identifier(initdb["database"])
+    owner = quote_identifier(initdb["owner"])
+    database = quote_identifier(initdb["database"])
     steps = [
         (f"create role {owner} login password {quote_literal(app[1])};", "postgres"),
         *((statement, "postgres") for statement in initdb["post_init"]),
@@ -185,7 +188,8 @@ def bootstrap() -> int:
         *((statement, initdb["database"]) for statement in initdb["post_init_application"]),
     ]
     if initdb.get("source"):  # a clone gets only what it is missing
-        role, name = quote_literal(initdb["owner"]), quote_literal(initdb["database"])
+        role = quote_literal(initdb["owner"])
+        name = quote_literal(initdb["database"])
         lookups = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
         steps = [step for step, lookup in zip(steps, lookups, strict=True) if not psql(f"select 1 from {lookup}")]  # noqa: S608 - quoted
     for name, login in initdb["managed_roles"].items():

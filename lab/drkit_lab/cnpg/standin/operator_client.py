@@ -154,10 +154,12 @@ class LeaderElection:
         if lease is None:
             return self._kube.create(self._leases, self._lease({}))
         spec = lease.get("spec", {})
-        holder, renewed = spec.get("holderIdentity") or "", spec.get("renewTime") or ""
+        holder = spec.get("holderIdentity") or ""
+        renewed = spec.get("renewTime") or ""
         # Measure expiry on this pod's clock, because the holder's clock may differ.
         if renewed != self._last_renew_time:
-            self._last_renew_time, self._last_change_at = renewed, now
+            self._last_renew_time = renewed
+            self._last_change_at = now
         if holder and holder != self._identity and now - self._last_change_at < self._lease_seconds:
             return False
         return self._kube.replace(f"{self._leases}/{LEASE_NAME}", self._lease(lease["metadata"]))

@@ -61,7 +61,8 @@ def build_pooler_objects(pooler: Object, image: str, certificates: dict[str, str
         image: the PgBouncer image to use if the pooler's template names none.
         certificates: ``ca.crt``, and ``tls.crt`` and ``tls.key`` of the role that looks up the clients' passwords.
     """
-    name, namespace = pooler["metadata"]["name"], pooler["metadata"]["namespace"]
+    name = pooler["metadata"]["name"]
+    namespace = pooler["metadata"]["namespace"]
     files = {"pgbouncer.ini": render_pgbouncer_config(pooler), **certificates}
     settings = {
         "apiVersion": "v1",
@@ -109,7 +110,8 @@ def _labels(pooler: Object) -> dict[str, str]:
 
 
 def _deployment(pooler: Object, image: str, digest: str) -> Object:
-    name, spec = pooler["metadata"]["name"], pooler["spec"]
+    name = pooler["metadata"]["name"]
+    spec = pooler["spec"]
     template = spec.get("template", {})
     labels = {**template.get("metadata", {}).get("labels", {}), **_labels(pooler)}
     annotations = {**template.get("metadata", {}).get("annotations", {}), "cnpg.io/stand-in-settings": digest}

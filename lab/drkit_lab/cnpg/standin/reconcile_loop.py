@@ -32,7 +32,8 @@ _GROUP = f"/apis/{API_VERSION}"
 _REFRESH_SECONDS = 30.0
 """Interval for reapplying unchanged objects, which reverts outside changes to them."""
 
-_POLL_SECONDS, _FAILOVER_POLL_SECONDS = 1.5, 0.25
+_POLL_SECONDS = 1.5
+_FAILOVER_POLL_SECONDS = 0.25
 
 
 def _belongs_to_earlier_cluster(resource: Object, spec: ClusterSpec) -> bool:
@@ -99,7 +100,8 @@ class Reconciler:
         if any(previous_status.get(key) != value for key, value in status.items()):
             path = f"{_GROUP}/namespaces/{spec.namespace}/clusters/{spec.name}/status"
             self._kube.patch(path, {"status": status})
-            primary, ready = status.get("currentPrimary"), status["readyInstances"]
+            primary = status.get("currentPrimary")
+            ready = status["readyInstances"]
             self._log_if_changed(
                 f"{spec.name} status", f"{spec.name}: {status['phase']}; primary {primary}, {ready} ready"
             )
@@ -126,9 +128,11 @@ class Reconciler:
 
     def _reconcile_pooler(self, resource: Object) -> None:
         spec = resource["spec"]
-        namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+        namespace = resource["metadata"]["namespace"]
+        name = resource["metadata"]["name"]
         prefix = f"/api/v1/namespaces/{namespace}/secrets/{spec['cluster']['name']}"
-        secret, ca = self._kube.get(f"{prefix}-pooler"), self._kube.get(f"{prefix}-ca")
+        secret = self._kube.get(f"{prefix}-pooler")
+        ca = self._kube.get(f"{prefix}-ca")
         if secret is None or ca is None:
             self._log_if_changed(name, f"{name}: waiting for the cluster {spec['cluster']['name']}")
             return

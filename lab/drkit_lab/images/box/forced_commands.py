@@ -21,7 +21,8 @@ import textwrap
 from pathlib import Path
 
 MAX_CONNECTIONS = 10
-_BEGIN, _END = "---- BEGIN SSH2 PUBLIC KEY ----", "---- END SSH2 PUBLIC KEY ----"
+_BEGIN = "---- BEGIN SSH2 PUBLIC KEY ----"
+_END = "---- END SSH2 PUBLIC KEY ----"
 _OPENSSH_KEY = re.compile(r"^(?!#)(.*? )?((?:ssh|ecdsa)-\S+ AAAA\S+)", re.MULTILINE)
 _PROGRAMS = frozenset({"cat", "cp", "df", "du", "ls", "mkdir", "mv", "rm", "rmdir", "sha256sum", "stat", "touch"})
 _BORG = frozenset({"borg", "borg-1.2", "borg-1.4"})

@@ -22,8 +22,10 @@ _FORWARD = Path("/proc/sys/net/ipv4/ip_forward")
 _PROTOCOL = "155"
 """Marks the stand-in's own routes, so that it removes no others."""
 
-_CHECK_SECONDS, _CONNECT_SECONDS = 1.0, 3.0
-_TOLERATED_FAILURES, _FAILURE_WINDOW_SECONDS = 1, 10.0
+_CHECK_SECONDS = 1.0
+_CONNECT_SECONDS = 3.0
+_TOLERATED_FAILURES = 1
+_FAILURE_WINDOW_SECONDS = 10.0
 _CHUNK = 65536
 
 
@@ -145,7 +147,8 @@ class ApiServerProxy:
     """
 
     def __init__(self, servers: Sequence[str], port: int = BALANCER_PORT) -> None:
-        self._servers, self._port = list(servers), port
+        self._servers = list(servers)
+        self._port = port
         self._current = ""
         self._failures: dict[str, list[float]] = {}
         self._connections: dict[str, set[asyncio.StreamWriter]] = defaultdict(set)
@@ -203,7 +206,8 @@ class ApiServerProxy:
             return None
 
     def _record_failure(self, server: str) -> None:
-        was_dropped, now = self._is_dropped(server), time.monotonic()
+        was_dropped = self._is_dropped(server)
+        now = time.monotonic()
         recent = [
             failed_at for failed_at in self._failures.get(server, ()) if now - failed_at < _FAILURE_WINDOW_SECONDS
         ]

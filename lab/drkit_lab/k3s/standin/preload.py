@@ -21,7 +21,8 @@ def main() -> None:
         run(["k3s", "ctr", "content", "prune", "references"])
     finally:
         children.stop_all()
-    state, layers = paths.PRELOADED / "state", paths.PRELOADED / "layers"
+    state = paths.PRELOADED / "state"
+    layers = paths.PRELOADED / "layers"
     layers.mkdir(parents=True)
     run(["cp", "--archive", str(paths.CONTAINERD_STATE), str(state)], seconds=_COPY_SECONDS)
     for snapshot in list((state / _SNAPSHOTS).iterdir()):

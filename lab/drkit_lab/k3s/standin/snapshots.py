@@ -253,7 +253,8 @@ def _parse_cron_field(field: str, low: int, high: int) -> frozenset[int]:
         span, _, step = part.partition("/")
         first, dash, last = span.partition("-")
         if span == "*":
-            start, end = low, high
+            start = low
+            end = high
         else:
             start = int(first)
             end = int(last) if dash else (high if step else start)

@@ -125,7 +125,8 @@ def _members(request: SupervisorRequest) -> bytes:
 def _snapshot(request: SupervisorRequest) -> bytes:
     if request.context.store is None:
         raise SupervisorHttpError(400, "etcd datastore disabled")
-    options, settings = json.loads(request.body), request.context.settings
+    options = json.loads(request.body)
+    settings = request.context.settings
     directory = options["dir"] or settings.etcd_snapshot_dir
     settings = replace(settings, etcd_snapshot_dir=directory, etcd_snapshot_compress=options["compress"])
     try:
@@ -231,11 +232,14 @@ def serve(cluster: SupervisorContext) -> None:
             headers = {name.lower(): value for name, value in self.headers.items()}
             request = SupervisorRequest(cluster, headers, self.rfile.read(size))
             try:
-                status, content = 200, respond(self.path, request, pki.PASSWD.read_text())
+                status = 200
+                content = respond(self.path, request, pki.PASSWD.read_text())
             except SupervisorHttpError as refusal:
-                status, content = refusal.status, str(refusal).encode()
+                status = refusal.status
+                content = str(refusal).encode()
             except Exception as error:  # noqa: BLE001 - one failed request must not stop the server
-                status, content = 503, str(error).encode()
+                status = 503
+                content = str(error).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()

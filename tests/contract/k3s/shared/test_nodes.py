@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
-    first, worker = server.get("node", "srv1"), server.get("node", "w1")
+    first = server.get("node", "srv1")
+    worker = server.get("node", "w1")
     assert {"node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/etcd"} <= set(first["metadata"]["labels"])
     assert first["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
     assert worker["metadata"]["labels"]["tier"] == "worker"
@@ -28,7 +29,8 @@ def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
 def test_stand_in_identifies_itself_in_version_and_log(server: Node) -> None:
     if REAL:
         not_applicable("the machines run the real k3s")
-    version, log = server.ok("k3s", "--version"), server.log()
+    version = server.ok("k3s", "--version")
+    log = server.log()
     assert "drkit's stand-in for k3s, not k3s itself" in version
     assert "drkit's stand-in for k3s" in log
     kubelet = server.get("node", "srv1")["status"]["nodeInfo"]["kubeletVersion"]

@@ -16,7 +16,8 @@ from tests.support.drill.record_builder import RecordBuilder, ranges
 from tests.support.drill.record_edits import edit_entries, edit_requests, has_note, has_reason, page_drill
 
 WRITE = "write"
-FIRST, SECOND = "postgres/main-db-1", "postgres/main-db-2"
+FIRST = "postgres/main-db-1"
+SECOND = "postgres/main-db-2"
 
 
 def _write_drill(*invariants: str) -> RecordBuilder:

@@ -12,7 +12,9 @@ from drkit.drill.judge.entries import SentRequest, UnsentRequest
 from drkit.drill.judge.outages import LATE_SECONDS, OutageCriteria, find_outages
 from drkit.drill.record import FAILED, OK, UNKNOWN
 
-EVERY, TIMEOUT, USUAL_LATENCY = 0.5, 2.0, 0.1
+EVERY = 0.5
+TIMEOUT = 2.0
+USUAL_LATENCY = 0.1
 _OUTCOMES = {".": OK, "x": FAILED, "?": UNKNOWN}
 
 
@@ -186,7 +188,9 @@ def test_repeated_slow_responses_are_an_outage(quick: int) -> None:
 
 @pytest.mark.parametrize(("hang", "seconds"), [(1.7, 1.7), (2.7, 2.7), (6.6, 6.6)])
 def test_session_hang_is_measured_in_full_despite_skipped_requests(hang: float, seconds: float) -> None:
-    sent, skipped, busy_until = [], [], 0.0
+    sent = []
+    skipped = []
+    busy_until = 0.0
     for number, due in enumerate(index * EVERY for index in range(24)):
         if due < busy_until:
             skipped.append(UnsentRequest(due, number, due))
@@ -216,7 +220,8 @@ def test_skipped_requests_before_outage_widen_error_margin() -> None:
 @given(st.text(".-x", min_size=1, max_size=60), st.integers(1, 5))
 def test_skipped_requests_affect_only_the_error_margin(run: str, needed: int) -> None:
     requests, skipped = _session(run, 0.1)
-    plain, detected = find_outages(requests, pace(needed)), find_outages(requests, pace(needed), skipped)
+    plain = find_outages(requests, pace(needed))
+    detected = find_outages(requests, pace(needed), skipped)
     assert plain == [
         after.replace(error=before.error, unobserved=0.0) for before, after in zip(plain, detected, strict=True)
     ]

@@ -18,7 +18,8 @@ from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.support.drill.record_builder import NEW_SERVER, OLD_SERVER
 from tests.support.drill.record_edits import edit_entries, edit_requests, has_reason, page_drill
 
-OLD, NEW = "10.42.1.5", "10.42.2.7"
+OLD = "10.42.1.5"
+NEW = "10.42.2.7"
 
 
 def _writes(*sources: tuple[str, int | None], latency: float = 0.5) -> list[WriteAttempt]:

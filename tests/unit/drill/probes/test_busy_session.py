@@ -17,7 +17,9 @@ from tests.support.drill.probe_runner import run_probes, run_punctually
 from tests.support.drill.record_builder import RecordBuilder
 from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
 
-EVERY, TIMEOUT, LATENCY = 0.1, 1.5, 0.35
+EVERY = 0.1
+TIMEOUT = 1.5
+LATENCY = 0.35
 
 
 class SlowEcho:
@@ -29,7 +31,8 @@ class SlowEcho:
     """
 
     def __init__(self, seconds: float | None = LATENCY) -> None:
-        self.seconds, self.max_in_flight = seconds, 0
+        self.seconds = seconds
+        self.max_in_flight = 0
 
     async def answer(self, _: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while line := await reader.readuntil(b"\n"):
@@ -91,7 +94,8 @@ def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
 
 
 def test_slow_session_sends_one_request_at_a_time_and_is_not_an_outage(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", SlowEcho()
+    path = tmp_path / "record"
+    slow = SlowEcho()
     _probe_slow_server(slow, path)
     results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
     skipped = skipped_requests(path)
@@ -119,7 +123,8 @@ def test_slow_session_sends_one_request_at_a_time_and_is_not_an_outage(tmp_path:
 
 
 def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", SlowEcho(0.01)
+    path = tmp_path / "record"
+    slow = SlowEcho(0.01)
 
     async def scenario() -> None:
         async with (

@@ -36,7 +36,9 @@ from tests.support.tcp_proxy import cutting_proxy
 from tests.unit.drill.probes.test_prober import read_results, until
 
 RUN = "20261122T024500Z-detectors"
-EXCEEDED, LOST, INVALID = 20, 21, 22
+EXCEEDED = 20
+LOST = 21
+INVALID = 22
 
 
 class ManualDrill:

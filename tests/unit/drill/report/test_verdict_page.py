@@ -129,7 +129,8 @@ def test_outcomes_differ_in_height_as_well_as_color() -> None:
 
 
 def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
-    verdict, busy = example.passed(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
+    verdict = example.passed()
+    busy = record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
     series = [series.replace(skipped=1) if series.session else series for series in verdict.series]
     rendered = verdict_page.render_verdict_page(verdict.replace(series=tuple(series)), [*example.entries(), busy])
     assert '<i class="skipped"></i>skipped: session busy' in rendered

@@ -56,16 +56,15 @@ def test_backup_age_is_that_of_the_oldest_source() -> None:
 
 
 def test_unverified_newer_point_is_ignored() -> None:
-    old, new = point(NOON - 9 * HOUR, verified="checksums"), point(NOON, tail="def456")
+    old = point(NOON - 9 * HOUR, verified="checksums")
+    new = point(NOON, tail="def456")
     assert verified_backup_age(make_catalog(old, new), None).created == NOON - 9 * HOUR
 
 
 def test_partially_verified_point_counts_only_for_verified_sources() -> None:
     both = [source(), source("database/other")]
-    old, new = (
-        point(NOON - 9 * HOUR, both, verified="checksums"),
-        point(NOON, both, verified="restored", verified_indexes=(0,)),
-    )
+    old = point(NOON - 9 * HOUR, both, verified="checksums")
+    new = point(NOON, both, verified="restored", verified_indexes=(0,))
     assert verified_backup_age(make_catalog(old, new), None).created == NOON - 9 * HOUR
     assert "database/other has no verified recovery point" in verified_backup_age(make_catalog(new), None).error
 

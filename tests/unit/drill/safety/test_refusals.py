@@ -311,10 +311,8 @@ def test_tunneled_probes_require_an_unaffected_node() -> None:
 
 
 def test_budget_that_blocks_drain_is_a_warning() -> None:
-    satisfied, blocking = (
-        BudgetStatus(Ref.parse("a/kept"), 1, {"w1": 1}),
-        BudgetStatus(Ref.parse("a/broken"), 0, {"w1": 2, "w2": 5}),
-    )
+    satisfied = BudgetStatus(Ref.parse("a/kept"), 1, {"w1": 1})
+    blocking = BudgetStatus(Ref.parse("a/broken"), 0, {"w1": 2, "w2": 5})
     (refusal,) = find_refusals(
         single_fault("drain"),
         replace(HEALTHY_LAB, budgets=(satisfied, blocking), assessments=(FaultAssessment(affected_nodes=("w1",)),)),
@@ -331,7 +329,8 @@ ALL_REFUSALS = [Finding(code=name, message="") for name in (*FORCEABLE, *NOT_FOR
 
 @given(found=st.lists(st.sampled_from(ALL_REFUSALS)), forced=st.sets(st.sampled_from(FORCEABLE)))
 def test_force_overrides_only_named_refusals(found: list[Finding], forced: set[str]) -> None:
-    remaining, waived = blocking_refusals(found, forced), [item for item in found if is_forced(item.code, forced)]
+    remaining = blocking_refusals(found, forced)
+    waived = [item for item in found if is_forced(item.code, forced)]
     assert sorted([*remaining, *waived], key=lambda refusal: refusal.code) == sorted(
         found, key=lambda refusal: refusal.code
     )

@@ -134,7 +134,8 @@ def _replay_status(state: FlatState, change: ClusterChange) -> None:
 
 
 def _replay_pod(state: FlatState, change: ClusterChange) -> None:
-    key, details = ("pod", change.subject), change.details
+    key = ("pod", change.subject)
+    details = change.details
     if change.kind == record.POD_CREATED:
         assert key not in state
         state[key] = (details["uid"], details.get("node", ""), False, False)
