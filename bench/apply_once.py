@@ -11,7 +11,7 @@ from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.restore.apply import apply
-from drkit.sources.objects.restore.object_selection import spool_objects
+from drkit.sources.objects.restore.selection import spool_objects
 
 
 def main() -> None:

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 from bench.meter import Measurement, Pipeline, Program
 from bench.testbed import DATABASES, PASSPHRASE, SPARE, TINY, Testbed, borg
 from drkit.common import process
-from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import DrkitError
+from drkit.config.sections import VaultConfig
 from drkit.vault.borg import default_encryption
 from drkit.vault.points.archive_names import slug
 

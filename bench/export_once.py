@@ -10,7 +10,7 @@ from typing import Any
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.common.errors import DrkitError
-from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.sources.objects.source import ManifestsSource
 
 _BLOCK = 256 * 1024
 

@@ -19,12 +19,12 @@ from ruamel.yaml import YAML
 
 from bench.backup_tools import ROOT
 from bench.labs import DRKIT
-from drkit.audit.failover.failover_drills import SCENARIOS, FailoverDrills
-from drkit.audit.failover.failover_report import FailoverReport, describe_runs, render_picture, render_result
-from drkit.audit.failover.harden_failover import open_cluster
-from drkit.common.config.loader import load_config, update_config
+from drkit.audit.failover.drills import SCENARIOS, FailoverDrills
+from drkit.audit.failover.report import FailoverReport, describe_runs, render_picture, render_result
+from drkit.audit.failover.run import open_cluster
 from drkit.common.progress import PlainReporter
 from drkit.common.values import from_document, to_document
+from drkit.config.loader import load_config, update_config
 from drkit.drill.scenario_files import bundled_dir
 
 RESULT = "bench/results/failover.json"

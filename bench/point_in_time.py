@@ -22,17 +22,17 @@ from bench.backup_tools import run
 from bench.figures import MEGABYTES, SECONDS, TIMES, Figure, Results
 from bench.testbed import PASSPHRASE, SETTINGS, SPARE, Testbed, create_accounts, dump_to_file
 from drkit.common import process
-from drkit.common.config.loader import load_config
-from drkit.common.config.sections import WAL
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
-from drkit.sources.postgres.wal import wal_archiver
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS, IDLE_BATCHES, WalArchiver, back_up_stream
-from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_spool import MERGE_BATCHES, WalSpool
-from drkit.sources.postgres.wal.wal_streams import configured_streams
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.config.loader import load_config
+from drkit.config.sections import WAL
+from drkit.sources.postgres.wal import archiver as wal_archiver
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.archiver import BATCH_SECONDS, IDLE_BATCHES, WalArchiver, back_up_stream
+from drkit.sources.postgres.wal.recovery import recover
+from drkit.sources.postgres.wal.spool import MERGE_BATCHES, WalSpool
+from drkit.sources.postgres.wal.streams import configured_streams
+from drkit.sources.postgres.wal.windows import (
     WalRecord,
     recovery_windows,
 )

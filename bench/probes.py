@@ -25,7 +25,7 @@ from bench.testbed import Testbed
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS
+from drkit.drill.probes.database import DATABASE, SETUP_STATEMENTS
 from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import (
     AnyRequest,

@@ -8,9 +8,9 @@ import textwrap
 from pathlib import Path
 
 from drkit import __version__
-from drkit.common.config.job_sections import ScheduleConfig
-from drkit.common.config.kubernetes_section import KubernetesConfig
-from drkit.common.config.model import config_schema, field_descriptions
+from drkit.config.job_sections import ScheduleConfig
+from drkit.config.kubernetes_section import KubernetesConfig
+from drkit.config.model import config_schema, field_descriptions
 from drkit_lab.packages import ensure_helm
 
 CHART = Path(__file__).parent.parent / "cronjobs"

@@ -22,9 +22,9 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from drkit.cli.main import app
-from drkit.common.config.model import Config, field_descriptions, nested_models
-from drkit.common.config.sections import Secret
 from drkit.common.errors import EXIT_CODES
+from drkit.config.model import Config, field_descriptions, nested_models
+from drkit.config.sections import Secret
 
 ROOT = Path(__file__).resolve().parents[1]
 _INCLUDED = (

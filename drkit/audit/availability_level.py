@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.common.values import Value
 
 LEVEL_TITLES: Final = (

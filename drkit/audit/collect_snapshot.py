@@ -12,7 +12,8 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from drkit.audit import k3s_servers
-from drkit.audit.audit_snapshot import (
+from drkit.audit.k3s_servers import with_servers
+from drkit.audit.snapshot import (
     BACKUPS,
     BALANCER,
     INGRESS_CERTIFICATES,
@@ -22,8 +23,6 @@ from drkit.audit.audit_snapshot import (
     AuditSnapshot,
     ReplicationLag,
 )
-from drkit.audit.k3s_servers import with_servers
-from drkit.backup.recoverability import assess_recoverability
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
@@ -31,15 +30,15 @@ from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.cluster.sql.pod_client import PodClient
-from drkit.cluster.views.cluster_view import ALL_VIEWS
-from drkit.cluster.views.data_views import SecretView
-from drkit.cluster.views.network_views import SliceView
-from drkit.common.config import secrets
-from drkit.common.config.copy_section import is_at_hetzner
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DsnDatabase
+from drkit.cluster.views.cluster import ALL_VIEWS
+from drkit.cluster.views.data import SecretView
+from drkit.cluster.views.network import SliceView
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.common.values import Ref
+from drkit.config import secrets
+from drkit.config.copy_section import is_at_hetzner
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase
 from drkit.providers.hetzner.project import (
     cloud_endpoint,
     read_project,
@@ -51,6 +50,7 @@ from drkit.providers.power_control import BalancerCheck
 from drkit.sources.kinds import saved_images
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.vault.site import Site
+from drkit.verify.recoverability import assess_recoverability
 
 _POSTGRES_PORT: Final = 5432
 _LAG_QUERY: Final = """select application_name, coalesce(extract(epoch from replay_lag), 0)::float8 as seconds,

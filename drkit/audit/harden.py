@@ -25,12 +25,12 @@ from drkit.cluster.declared_patches import (
 )
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.failover_section import FailoverConfig
-from drkit.common.config.model import Config
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.config.failover_section import FailoverConfig
+from drkit.config.model import Config
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
 
 

@@ -16,18 +16,18 @@ from cryptography.x509 import Certificate
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
+from drkit.audit.snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
 from drkit.cluster import k3s
 from drkit.cluster.nodes import datastore_type, inventory, local_firewall
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_machine
 from drkit.cluster.nodes.k3s_settings import read_matching_files
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.data_views import SecretView
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.data import SecretView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import safe_yaml
-from drkit.common.config.sections import ClusterConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
+from drkit.config.sections import ClusterConfig
 
 _METRIC: Final = re.compile(r"^(etcd_[a-z_]+)(?:\{[^}]*\})? ([0-9.eE+-]+)$", re.MULTILINE)
 _SIZE_METRIC: Final = "etcd_mvcc_db_total_size_in_bytes"

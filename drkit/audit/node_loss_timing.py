@@ -6,11 +6,11 @@ import math
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
-from drkit.cluster.views.postgres_views import PoolerView
-from drkit.cluster.views.workload_views import DeploymentView, WorkloadView
-from drkit.common.config.time_formats import try_parse_duration
+from drkit.cluster.views.postgres import PoolerView
+from drkit.cluster.views.workloads import DeploymentView, WorkloadView
+from drkit.config.time_formats import try_parse_duration
 
 _POD_START_SECONDS: Final = 15
 """From a pod's creation until its containers run, with the image cached. A deliberately high estimate."""

@@ -15,17 +15,18 @@ from pydantic import Field
 import drkit
 from drkit.audit.rules import RULES
 from drkit.common.clock import format_timestamp
-from drkit.common.config.loader import find_config, load_config
-from drkit.common.config.model import Config
-from drkit.common.config.patch_section import ObjectPatch
-from drkit.common.config.sections import LIVE_TARGET, CnpgDatabase, Server, Target
+from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.pages import PageFrame, render_page
 from drkit.common.values import Value
+from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.patch_section import ObjectPatch
+from drkit.config.sections import LIVE_TARGET, CnpgDatabase, Server, Target
 from drkit.sources.kinds import find_kind
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog, read_catalog
-from drkit.vault.points.point import Point, regular_points
+from drkit.vault.points.model import Point, regular_points
 from drkit.vault.points.signing import load_verifier
 
 DIRECTORY: Final = "runbooks"

@@ -1,1 +1,1 @@
-"""Backup: store sources in vaults, seal them as a recovery point, verify and prune."""
+"""Backup: store sources in vaults, and seal them as a recovery point."""

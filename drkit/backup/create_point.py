@@ -26,20 +26,20 @@ from drkit.backup.store_sources import VaultWriter
 from drkit.backup.transfer_sources import Transfers, start_transfers
 from drkit.common import process
 from drkit.common.clock import Clock, format_timestamp
-from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, DrkitError, Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
 from drkit.common.text_format import first_lines, shorten
-from drkit.steps.linked_source import LinkedSource
-from drkit.steps.source import Source
+from drkit.config.model import Config
+from drkit.interfaces.linked_source import LinkedSource
+from drkit.interfaces.source import Source
+from drkit.vault.base import VaultListing
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, DescriptorTooLarge, SourceEntry, UncoveredVolume
 from drkit.vault.points.missing_archives import describe_unreadable_records, record_sealed_point, records_for_descriptor
 from drkit.vault.points.signing import Signer
 from drkit.vault.site import Site
-from drkit.vault.vault import VaultListing
 
 _MAX_WARNINGS = 500
 _ONE_SECOND = timedelta(seconds=1)

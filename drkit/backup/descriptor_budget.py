@@ -10,8 +10,8 @@ from typing import Any
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.common.values import to_document
+from drkit.interfaces.source import Source
 from drkit.sources.kinds import kind_of
-from drkit.steps.source import Source
 from drkit.vault.points.descriptor import (
     FAILED,
     MAX_DESCRIPTOR_BYTES,

@@ -16,14 +16,14 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import first_lines
 from drkit.common.values import Timestamp
-from drkit.steps.source_kind import RepositoryShare
+from drkit.interfaces.source_kind import RepositoryShare
+from drkit.vault.base import Vault
 from drkit.vault.local_state import acquire_vault_lock, record_path
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 from drkit.vault.points.missing_archives import MISSING, MissingArchive, recorded_archives
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.site import Site
-from drkit.vault.vault import Vault
 
 _DAY = 86400.0
 _MIN_SHARE_BYTES = 64 * 1024**2

@@ -24,11 +24,12 @@ from weakref import WeakValueDictionary
 from drkit.backup.descriptor_budget import require_valid_details
 from drkit.common import process
 from drkit.common.clock import Clock
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.isolated_work import run_isolated
 from drkit.common.watchdog import Watchdog
+from drkit.config.model import Config
+from drkit.interfaces.source import Source
 from drkit.sources.kinds import kind_of
-from drkit.steps.source import Source, run_isolated
 
 SMALL_SOURCE_BYTES = 8 * 1024**2
 """The size of the largest small source. Transferring it takes about as long as one Borg call does without any data."""

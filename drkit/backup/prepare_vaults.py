@@ -16,15 +16,15 @@ from pathlib import Path
 
 from drkit.common import state
 from drkit.common.clock import Clock
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
+from drkit.config.model import Config
+from drkit.vault.base import Archive, Vault
 from drkit.vault.local_state import missing_repository_error, record_path
 from drkit.vault.points import archive_names, signing
 from drkit.vault.site import Site
-from drkit.vault.vault import Archive, Vault
 
 ABANDONED_AFTER = timedelta(days=7)
 """The age at which another machine's unsealed archives are removed. A first backup can take days."""

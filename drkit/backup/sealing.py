@@ -15,13 +15,14 @@ from datetime import datetime, timedelta
 from drkit.backup import prepare_vaults
 from drkit.backup.shrinkage import detect_shrinkage, is_shrinkage_ignored, shrinkage_findings, unaccepted_losses
 from drkit.common import process
-from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
+from drkit.config.model import Config
+from drkit.interfaces.source_kind import Counts
 from drkit.sources.kinds import expected_sources, kind_of
-from drkit.steps.source_kind import Counts
+from drkit.vault.base import Archive, Vault, VaultListing, store_record
 from drkit.vault.local_state import record_path
 from drkit.vault.points import archive_names, catalog, selection, signing
 from drkit.vault.points.descriptor import (
@@ -33,9 +34,8 @@ from drkit.vault.points.descriptor import (
     encode_summary,
 )
 from drkit.vault.points.missing_archives import record_sealed_point, recorded_archives
-from drkit.vault.points.point import Point, regular_points
+from drkit.vault.points.model import Point, regular_points
 from drkit.vault.points.signing import Signer
-from drkit.vault.vault import Archive, Vault, VaultListing, store_record
 
 _CountsByPoint = dict[str, dict[str, Counts]]
 _COMPARED_PERIOD = timedelta(days=31)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from drkit.backup.backup_run import BackupRequest, backup
+from drkit.backup.run import BackupRequest, backup
 from drkit.backup.shrinkage import detect_shrinkage
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
@@ -17,7 +17,7 @@ from drkit.vault.points import signing
 from drkit.vault.points.accepted_losses import accept_shrinkage
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Shrinkage, SourceEntry
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 

@@ -16,7 +16,7 @@ from drkit.common.state_files import Journal
 from drkit.common.values import Timestamp, Value
 from drkit.vault.points.archive_names import slug
 from drkit.vault.points.descriptor import RESTORED, SourceEntry
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 
 HISTORY_DAYS = 30
 

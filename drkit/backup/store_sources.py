@@ -26,7 +26,6 @@ from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.backup.source_retries import source_backoff
 from drkit.common import process
 from drkit.common.clock import Clock
-from drkit.common.config.model import Config
 from drkit.common.errors import (
     DrkitError,
     NoRepository,
@@ -42,14 +41,15 @@ from drkit.common.retries import (
     retry,
 )
 from drkit.common.text_format import first_lines, join_truncated, shorten
+from drkit.config.model import Config
+from drkit.interfaces.linked_source import TransferredSource
+from drkit.interfaces.source import Details, DispensableSource, Source
 from drkit.sources.kinds import kind_of
-from drkit.steps.linked_source import TransferredSource
-from drkit.steps.source import Details, DispensableSource, Source
+from drkit.vault.base import StoredFiles, Vault
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 from drkit.vault.points.missing_archives import recorded_archives
-from drkit.vault.vault import StoredFiles, Vault
 
 SHARED_ARCHIVE_BYTES = 16 * 1024**2
 """The small sources in memory are stored once they reach this size."""

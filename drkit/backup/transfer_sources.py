@@ -14,6 +14,7 @@ from drkit.backup.source_retries import source_backoff
 from drkit.common import process, watchdog
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository, SourceFailed, SourceInterrupted, VaultConnectionLost
+from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Reporter, Task
 from drkit.common.retries import (
     INTERRUPTION,
@@ -22,8 +23,8 @@ from drkit.common.retries import (
 )
 from drkit.common.waiting import poll
 from drkit.common.watchdog import Watchdog
-from drkit.steps.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
-from drkit.steps.source import Source, UnavailableSource, run_isolated
+from drkit.interfaces.linked_source import PARALLEL_TRANSFERS, LinkedSource, Transfer, TransferCall, TransferredSource
+from drkit.interfaces.source import Source, UnavailableSource
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.site import Site
 

@@ -22,8 +22,8 @@ def adopt(identity: IdentityOption = None, config_file: ConfigOption = None, as_
 
     Without a restore, this machine takes over the configured cluster, for example from an opened bundle.
     """
-    from drkit.backup.escrow.bundle import read_identity
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
+    from drkit.escrow.bundle import read_identity
     from drkit.restore.report_output import format_adoption
     from drkit.setup.adoption.adopt_cluster import adopt_cluster
 

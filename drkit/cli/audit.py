@@ -23,7 +23,7 @@ from drkit.cli.common import (
 )
 
 if TYPE_CHECKING:
-    from drkit.audit.failover.harden_failover import FailoverRequest
+    from drkit.audit.failover.run import FailoverRequest
 
 FINDINGS_EXIT_CODE = 23
 _RESTARTS = "this replaces pods and restarts k3s on one node after the other"
@@ -54,9 +54,10 @@ def audit(
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and slow failover settings."""
-    from drkit.audit import audit_report, run_audit
-    from drkit.audit.audit_history import record_audit
-    from drkit.audit.rules.rule import RISKS
+    from drkit.audit import report as audit_report
+    from drkit.audit import run as run_audit
+    from drkit.audit.history import record_audit
+    from drkit.audit.rules.base import RISKS
     from drkit.common.errors import UsageError
     from drkit.vault.site import open_site
 
@@ -80,7 +81,7 @@ def audit(
 
 def _print_rules(*, as_json: bool) -> None:
     from drkit.audit.rules import RULES
-    from drkit.audit.rules.rule import AuditRule
+    from drkit.audit.rules.base import AuditRule
     from drkit.common.values import to_document
 
     if as_json:
@@ -113,9 +114,9 @@ def harden(
     Without options, apply what drkit.yaml declares and the cluster has lost. With --failover, run drills, change the
     settings that prolong the outage, and run the drills again.
     """
-    from drkit.audit.failover.harden_failover import FailoverRequest
-    from drkit.common.config.time_formats import try_parse_duration
+    from drkit.audit.failover.run import FailoverRequest
     from drkit.common.errors import UsageError
+    from drkit.config.time_formats import try_parse_duration
 
     if failover and undo:
         raise UsageError("expected either --failover or --undo")
@@ -134,8 +135,8 @@ def harden(
 
 
 def _harden_failover(config_file: Path | None, request: FailoverRequest, confirmation: str, *, as_json: bool) -> None:
-    from drkit.audit.failover.failover_report import render_plan, render_result
-    from drkit.audit.failover.harden_failover import harden_failover, open_cluster, preview_failover
+    from drkit.audit.failover.report import render_plan, render_result
+    from drkit.audit.failover.run import harden_failover, open_cluster, preview_failover
     from drkit.drill.verdict import EXIT_CODES
 
     with reporter() as progress:
@@ -155,9 +156,10 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
 
 
 def _undo_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
-    from drkit.audit.failover.harden_failover import open_cluster, undo_failover
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.audit.failover.run import open_cluster, undo_failover
+    from drkit.common.config_location import find_config
     from drkit.common.text_format import printable
+    from drkit.config.loader import load_config
 
     if not plan:
         name = load_config(find_config(config_file)).cluster.name
@@ -175,7 +177,8 @@ def _undo_failover(config_file: Path | None, confirmation: str, *, plan: bool, a
 def _apply_declared(config_file: Path | None, *, plan: bool, as_json: bool) -> None:
     from drkit.audit.harden import harden_cluster
     from drkit.cluster.declared_patches import format_patch_results
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
 
     file = find_config(config_file)
     with reporter() as progress:

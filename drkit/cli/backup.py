@@ -26,8 +26,8 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import format_size, printable
 
 if TYPE_CHECKING:
-    from drkit.backup.backup_run import BackupReport
-    from drkit.backup.inspect_points import PublicDescriptor
+    from drkit.backup.run import BackupReport
+    from drkit.browse.inspect_points import PublicDescriptor
 
 
 class BackupScope(StrEnum):
@@ -55,8 +55,8 @@ def backup(
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster or database as a signed recovery point."""
-    from drkit.backup import backup_run
-    from drkit.restore.previous_restores import find_unadopted
+    from drkit.backup import run as backup_run
+    from drkit.restore.previous_runs import find_unadopted
     from drkit.vault.site import open_site
 
     if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
@@ -81,7 +81,7 @@ def backup(
 
 
 def _reopen(config_file: Path | None, *, as_json: bool) -> None:
-    from drkit.backup.backup_run import reopen_sources
+    from drkit.backup.run import reopen_sources
     from drkit.vault.site import read_own_config
 
     names = reopen_sources(read_own_config(config_file, claim_name=True)[0])

@@ -55,7 +55,7 @@ def check(
     Covers backups, restores and drills, and changes nothing, except that it stores a small test object in each locked
     copy. The exit code is that of the first failed check. Warnings and skipped checks do not affect it.
     """
-    from drkit.setup.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
+    from drkit.setup.checks.run import accept_vault_host_keys, run_all_checks, run_target_checks
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)

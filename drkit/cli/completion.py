@@ -16,7 +16,7 @@ import typer
 from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
-    from drkit.common.config.model import Config
+    from drkit.config.model import Config
 
 
 _SAFE_NAME = re.compile(r"\w[\w./-]*")
@@ -83,7 +83,7 @@ def _safe_names(names: Iterable[str]) -> list[str]:
 
 
 def _config_file(ctx: typer.Context) -> Path | None:
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
 
     option = ctx.params.get("config_file")
     with suppress(DrkitError):
@@ -92,7 +92,7 @@ def _config_file(ctx: typer.Context) -> Path | None:
 
 
 def _load_config(ctx: typer.Context) -> Config | None:
-    from drkit.common.config.loader import load_config
+    from drkit.config.loader import load_config
 
     with suppress(DrkitError):
         if file := _config_file(ctx):

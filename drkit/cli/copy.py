@@ -41,8 +41,8 @@ def copy(
     Also copies the escrow bundle, and the WAL and volumes if drkit.yaml asks for them. After an interruption, run it
     again to continue.
     """
-    from drkit.backup.copy_run import CopyRequest, copy_backups
     from drkit.common.values import to_document
+    from drkit.copy.run import CopyRequest, copy_backups
     from drkit.vault.site import open_site
 
     site = open_site(config_file, uses_records=True)

@@ -24,7 +24,7 @@ from drkit.cli.forwarding import configured_release, forward_command
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.drill.report.suite_report import SuiteResult
+    from drkit.drill.report.suite import SuiteResult
     from drkit.drill.scenario_list import ListedScenario
     from drkit.drill.verdict import Verdict
 
@@ -116,7 +116,7 @@ def run(
     Faults are always reverted. Faults left by an earlier run are reverted first.
     """
     from drkit.common.errors import PreflightFailed
-    from drkit.drill.report.suite_report import render_preview
+    from drkit.drill.report.suite import render_preview
     from drkit.drill.run_suite import DrillRequest, preview_suite, run_suite
 
     request = DrillRequest(
@@ -153,7 +153,7 @@ def accept(
 
     Later drills exit with 20 only if an outage is longer by more than the spread between the runs.
     """
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
     from drkit.drill.baseline import accept_baseline
     from drkit.vault.site import read_own_config
 
@@ -181,7 +181,7 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.drill.undo_drills import undo_drills
+    from drkit.drill.revert import undo_drills
 
     with reporter() as progress:
         result = undo_drills(config_file, progress)
@@ -250,7 +250,7 @@ def _print_verdict(verdict: Verdict) -> None:
 
 
 def _print_suite(result: SuiteResult) -> None:
-    from drkit.drill.report.suite_report import render_suite
+    from drkit.drill.report.suite import render_suite
 
     for verdict in result.verdicts:
         _print_verdict(verdict)

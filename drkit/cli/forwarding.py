@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 def configured_release(config_file: Path | None) -> ChartRelease | None:
     """Return the chart that keeps the history according to this machine's configuration."""
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
 
     try:
         config = load_config(find_config(config_file))
@@ -36,7 +37,7 @@ def configured_release(config_file: Path | None) -> ChartRelease | None:
 
 def search_release(config_file: Path | None) -> ChartRelease | None:
     """On a machine without a configuration, return the chart in the cluster of the default kubeconfig."""
-    from drkit.common.config.loader import config_candidates
+    from drkit.common.config_location import config_candidates
 
     if config_file or any(map(Path.is_file, config_candidates())):
         return None
@@ -87,8 +88,8 @@ def _without_config(arguments: Sequence[str]) -> Iterator[str]:
 
 def share_keys(config_file: Path | None) -> None:
     """Copy changed keys, and the state of the escrow bundle, to the chart's Secrets. A failure is only a warning."""
-    from drkit.common.config.loader import find_config
-    from drkit.setup.chart.chart_secrets import update_secrets
+    from drkit.common.config_location import find_config
+    from drkit.setup.chart.secrets import update_secrets
 
     try:
         if configured_release(config_file) and update_secrets(find_config(config_file)):

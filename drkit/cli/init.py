@@ -60,7 +60,7 @@ def init(
     $PING_URL (a dead man's switch) in files; on a terminal, asks for them.
     """
     from drkit.cli.init_dialog import InitRequest, default_config, run_init
-    from drkit.common.config.model import config_schema
+    from drkit.config.model import config_schema
     from drkit.setup.complete_config import SetupChoices
     from drkit.setup.discover import InitOptions, SshLogin
 

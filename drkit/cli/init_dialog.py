@@ -17,19 +17,20 @@ from psycopg.conninfo import make_conninfo
 from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.sql.connection import Dsn, parse_dsn
-from drkit.common.config.loader import config_candidates, find_config, load_config, user_config_directory
-from drkit.common.config.sections import DsnDatabase
-from drkit.common.config.setup_names import find_name_owner
+from drkit.common.config_location import config_candidates, find_config, user_config_directory
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import printable, printable_message
+from drkit.config.loader import load_config
+from drkit.config.sections import DsnDatabase
+from drkit.config.setup_names import find_name_owner
 from drkit.service.monitor.deliveries import backup_switches
 from drkit.service.monitor.status_report import render_status_text
 from drkit.service.read_status import read_status
 from drkit.setup import config_file
-from drkit.setup.chart.chart_values import enable_chart
-from drkit.setup.checks.hetzner_checks import probe_token
+from drkit.setup.chart.values import enable_chart
+from drkit.setup.checks.hetzner import probe_token
 from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_token, relocate_vaults
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
@@ -39,10 +40,10 @@ from drkit.setup.discover import (
     InitOptions,
     discover_cluster,
 )
+from drkit.setup.lock import lock_setup
 from drkit.setup.protect import SOURCES, complete_config, protect
-from drkit.setup.setup_lock import lock_setup
 from drkit.setup.vault_access import connect_vaults
-from drkit.setup.write_setup import SetupRequest, SetupResult, parse_vault_location, write_setup
+from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, write_setup
 from drkit.vault.borg import require_creatable
 from drkit.vault.site import open_site, read_own_config
 

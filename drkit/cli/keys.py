@@ -63,8 +63,8 @@ def export(
 
     The bundle contains everything needed to restore from a new machine. Only escrow.recipients can decrypt it.
     """
-    from drkit.backup.escrow import export_bundle
     from drkit.common.clock import SystemClock
+    from drkit.escrow import export_bundle
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
@@ -103,8 +103,8 @@ def check(
 
     Without --identity, only check that the last export is up to date.
     """
-    from drkit.backup.escrow.bundle import read_identity
-    from drkit.backup.escrow.check_bundle import check_last_export, last_bundle_file, verify_bundle
+    from drkit.escrow.bundle import read_identity
+    from drkit.escrow.check_bundle import check_last_export, last_bundle_file, verify_bundle
     from drkit.vault.site import read_own_config
 
     if identity is None:
@@ -143,8 +143,8 @@ def open_(
 
     This is the first step of a recovery on a new machine. The files are written unencrypted.
     """
-    from drkit.backup.escrow.bundle import README, read_identity
-    from drkit.backup.escrow.open_bundle import open_escrow
+    from drkit.escrow.bundle import README, read_identity
+    from drkit.escrow.open_bundle import open_escrow
 
     opened = open_escrow(bundle, read_identity(identity), into)
     if as_json:
@@ -175,8 +175,9 @@ def rotate_passphrase(
 
     Other vaults that use the same passphrase file are changed too.
     """
-    from drkit.backup.escrow.key_rotation import replace_passphrase
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
+    from drkit.escrow.key_rotation import replace_passphrase
 
     changed = replace_passphrase(load_config(find_config(config_file)), vault, reporter())
     share_keys(config_file)
@@ -193,8 +194,8 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
 
     Recovery points signed with the old key remain trusted.
     """
-    from drkit.backup.escrow.key_rotation import replace_signing_key
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
+    from drkit.escrow.key_rotation import replace_signing_key
 
     rotation = replace_signing_key(find_config(config_file), reporter())
     share_keys(config_file)

@@ -60,7 +60,7 @@ def push_image(config_file: ConfigOption = None, as_json: JsonOption = False) ->
 @handle_errors
 def serve(config_file: ConfigOption = None) -> None:
     """Archive WAL, run the short jobs, and report on all jobs."""
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
     from drkit.service.in_cluster.service_pod import run_service_pod
 
     run_service_pod(find_config(config_file), job_log())
@@ -69,7 +69,7 @@ def serve(config_file: ConfigOption = None) -> None:
 @handle_errors
 def job(name: Annotated[str, typer.Argument(help="The job's name.")], config_file: ConfigOption = None) -> None:
     """Run the job of a CronJob."""
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
     from drkit.service.in_cluster.cronjob_pod import run_cronjob_pod
 
     raise typer.Exit(run_cronjob_pod(find_config(config_file), name, job_log()).exit_status)
@@ -120,7 +120,7 @@ def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> Non
 @handle_errors
 def uninstall(config_file: ConfigOption = None) -> None:
     """Stop the other pods, and remove replication slots and faults."""
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
     from drkit.service.in_cluster.uninstall_hook import prepare_uninstall
 
     prepare_uninstall(find_config(config_file), reporter())

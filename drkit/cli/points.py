@@ -27,9 +27,9 @@ from drkit.common.errors import NoSuchPoint, WrongKey
 from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
-    from drkit.backup.find_items import FoundItem
-    from drkit.backup.inspect_points import ListedPoint, PointList, ShownPoint
-    from drkit.steps.source_kind import PointDifference
+    from drkit.browse.find_items import FoundItem
+    from drkit.browse.inspect_points import ListedPoint, PointList, ShownPoint
+    from drkit.interfaces.source_kind import PointDifference
 
 
 _EXIT_CODES = (10, 11, 12, 15)
@@ -70,7 +70,7 @@ def list_points(
 
 
 def _show_catalog(config_file: Path | None, from_vault: str = "", *, as_json: bool) -> None:
-    from drkit.backup import inspect_points
+    from drkit.browse import inspect_points
     from drkit.vault.site import open_site
 
     listing = inspect_points.list_points(open_site(config_file), reporter(), from_vault)
@@ -119,7 +119,7 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Show one recovery point's descriptor."""
-    from drkit.backup.inspect_points import show_point
+    from drkit.browse.inspect_points import show_point
     from drkit.vault.site import open_site
 
     shown = show_point(open_site(config_file), point)
@@ -166,7 +166,7 @@ def diff(
 
     Compares objects and their fields, tables and row counts, files, versions and servers.
     """
-    from drkit.backup.diff_points import diff_points
+    from drkit.browse.diff_points import diff_points
     from drkit.vault.site import open_site
 
     with reporter() as progress:
@@ -206,7 +206,7 @@ def drop(
     Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
     deleted. Other machines that know the point report it as missing until you run drkit accept-loss there.
     """
-    from drkit.backup.prune import drop_point
+    from drkit.prune.run import drop_point
     from drkit.vault.site import open_site
 
     site = open_site(config_file, pruning=True)
@@ -230,7 +230,7 @@ def files(
     as_json: JsonOption = False,
 ) -> None:
     """List the files in the backup of a volume."""
-    from drkit.backup.read_backup import list_files
+    from drkit.browse.read_backup import list_files
     from drkit.vault.site import open_site
 
     listing = list_files(open_site(config_file), point, source, path, reporter())
@@ -249,7 +249,7 @@ def print_item(
     as_json: JsonOption = False,
 ) -> None:
     """Print one backed-up object, with the values of a Secret masked."""
-    from drkit.backup.read_backup import format_item
+    from drkit.browse.read_backup import format_item
     from drkit.vault.site import open_site
 
     item = format_item(open_site(config_file), point, name, reporter())
@@ -269,7 +269,7 @@ def find(
 
     Searches all recovery points for objects, databases, tables and files.
     """
-    from drkit.backup.find_items import find_items
+    from drkit.browse.find_items import find_items
     from drkit.vault.site import open_site
 
     with reporter() as progress:

@@ -80,7 +80,7 @@ def rehearse(
     from drkit.cli.rehearse_output import format_upgrade
     from drkit.drill.upgrade.k3s_release import parse_release
     from drkit.drill.upgrade.manifest_file import read_manifests
-    from drkit.drill.upgrade.rehearse_upgrade import UpgradeRequest, rehearse_upgrade
+    from drkit.drill.upgrade.run import UpgradeRequest, rehearse_upgrade
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import open_site
 
@@ -156,7 +156,8 @@ def start(
 @handle_errors
 def list_active(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the rehearsals that were started on this machine."""
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
     from drkit.restore.rehearsals import list_rehearsals
 
     result = list_rehearsals(load_config(find_config(config_file)))
@@ -182,7 +183,8 @@ def stop(
     as_json: JsonOption = False,
 ) -> None:
     """Delete the servers or namespaces of rehearsals."""
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
     from drkit.restore.rehearsals import stop_expired_rehearsals, stop_rehearsals
     from drkit.vault.site import open_site
 
@@ -213,7 +215,7 @@ def _pass_common_options(context: typer.Context, command: str, common: dict[str,
 
 
 def _parse_seconds(option: str, text: str) -> float:
-    from drkit.common.config.time_formats import parse_duration
+    from drkit.config.time_formats import parse_duration
 
     try:
         return parse_duration(text)

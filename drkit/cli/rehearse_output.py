@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from drkit.common.findings import Severity
 from drkit.common.text_format import first_lines, printable_message
 from drkit.drill.resolved_scenario import CONTROL
-from drkit.drill.upgrade.rehearse_upgrade import UpgradeReport
-from drkit.drill.upgrade.restored_copy import DATA
+from drkit.drill.upgrade.rehearsal_cluster import DATA
+from drkit.drill.upgrade.run import UpgradeReport
 
 _MAX_CHANGES = 8
 

@@ -135,7 +135,7 @@ def restore(
             config_file = open_configuration(escrow, key, confirm, stack, temporary=plan or not to)
             repeat_config_in_hints(ctx, config_file if to and not plan else None)
         elif identity:
-            from drkit.backup.escrow.bundle import read_identity
+            from drkit.escrow.bundle import read_identity
 
             key = read_identity(identity)
         if not to:

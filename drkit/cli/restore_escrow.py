@@ -7,12 +7,12 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from drkit.backup.escrow.bundle import IDENTITY_PREFIX, Identity, read_identity
-from drkit.backup.escrow.install_bundle import find_identity, install_bundle
-from drkit.backup.escrow.open_bundle import decrypt_bundle
 from drkit.cli.common import reporter, require_cluster_name
 from drkit.common import state
 from drkit.common.errors import UsageError
+from drkit.escrow.bundle import IDENTITY_PREFIX, Identity, read_identity
+from drkit.escrow.install_bundle import find_identity, install_bundle
+from drkit.escrow.open_bundle import decrypt_bundle
 
 _MEMORY = Path("/dev/shm")  # noqa: S108 - only a private directory is created in it
 

@@ -117,7 +117,8 @@ NoAdoptOption = Annotated[
 
 def missing_target_error(config_file: Path | None) -> UsageError:
     """Return the error for a restore without ``--to``."""
-    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config_location import find_config
+    from drkit.config.loader import load_config
 
     hint = "add a target under targets in drkit.yaml"
     with suppress(ConfigurationError):  # the usage error comes first

@@ -9,7 +9,6 @@ from functools import cache
 
 import typer
 
-from drkit.backup.escrow.bundle import Identity
 from drkit.cli.common import is_verbose, print_lines, reporter, require_cluster_name, show_json
 from drkit.common.config_option import add_config_option
 from drkit.common.errors import PreflightFailed, SourceFailed
@@ -17,13 +16,14 @@ from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
+from drkit.escrow.bundle import Identity
+from drkit.interfaces.restorer import RestoredTable
 from drkit.restore import run
 from drkit.restore.remaining_tasks import NOT_ADOPTED
+from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.report_output import format_report
-from drkit.restore.restore_report import PlanPreview, RestoreReport
+from drkit.steps.base import Step
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.restorer import RestoredTable
-from drkit.steps.step import Step
 from drkit.vault.site import Site
 
 _MIN_POOL_SIZE = 4

@@ -29,7 +29,7 @@ from drkit.common.text_format import format_duration, printable
 if TYPE_CHECKING:
     from drkit.service.in_cluster.chart_release import ChartRelease
     from drkit.service.schedule.job_records import FinishedRun
-    from drkit.service.schedule.schedule_overview import JobOverview
+    from drkit.service.schedule.overview import JobOverview
 
 
 def add_to(app: typer.Typer) -> None:
@@ -75,9 +75,9 @@ def once(
     Job records, pings, notifications and metrics work as with `schedule run`, so another scheduler can call this. With
     the Helm chart, the job runs in the cluster.
     """
-    from drkit.common.config.time_formats import parse_duration
     from drkit.common.errors import UsageError
     from drkit.common.values import to_document
+    from drkit.config.time_formats import parse_duration
     from drkit.service.schedule.run_jobs import run_job_once
 
     try:
@@ -164,7 +164,7 @@ def archive(
 @handle_errors
 def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Show each job's next run and last result."""
-    from drkit.service.schedule.schedule_overview import read_overview
+    from drkit.service.schedule.overview import read_overview
     from drkit.vault.site import read_own_config
 
     forward_command(config_file)
@@ -181,7 +181,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
 def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
     """Return a job's cells by heading. The unbounded one comes last, so that a narrow terminal cuts nothing else."""
-    from drkit.common.config.time_formats import load_time_zone
+    from drkit.config.time_formats import load_time_zone
     from drkit.service.monitor.job_events import JobOutcome
 
     def local(moment: datetime | None) -> str:
@@ -252,7 +252,7 @@ def console(
     directory: Annotated[Path, typer.Argument(help="Where the requests are.")], config_file: ConfigOption = None
 ) -> None:
     """Answer the requests of the web console."""
-    from drkit.common.config.loader import find_config
+    from drkit.common.config_location import find_config
     from drkit.service.schedule.console_supervisor import ConsoleDirectory
     from drkit.web.console_request import ConsoleCall
     from drkit.web.console_worker import answer_requests

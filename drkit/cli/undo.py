@@ -73,7 +73,7 @@ def undo(
 
     Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites.
     """
-    from drkit.common.config.sections import LIVE_TARGET
+    from drkit.config.sections import LIVE_TARGET
     from drkit.restore import undo_run
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import open_site

@@ -48,7 +48,7 @@ def prune_vaults(
     Also frees their space. If sealed archives are missing or changed, exits with 13 before changing anything, so that
     they can still be recovered from an append-only vault.
     """
-    from drkit.backup.prune import prune
+    from drkit.prune.run import prune
     from drkit.vault.site import open_site
 
     with reporter() as progress:
@@ -87,7 +87,7 @@ def accept_loss(
 
     shrinkage, history or rollback alone means all that this machine sees.
     """
-    from drkit.backup.accept_loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
+    from drkit.accept.loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
     from drkit.vault.site import open_site
 
     forward_command(config_file)

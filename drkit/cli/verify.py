@@ -24,9 +24,9 @@ from drkit.common.errors import UsageError
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
-    from drkit.backup.verify_run import VerifyReport, VerifyRequest
     from drkit.cluster.kube.api import KubeApi
     from drkit.vault.site import Site
+    from drkit.verify.run import VerifyReport, VerifyRequest
 
 
 _MAX_LISTED = 18
@@ -74,9 +74,9 @@ def verify(
     Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
     (30 days). With POINT, reads all archives of that point.
     """
-    from drkit.backup import verify_run
     from drkit.common.values import to_document
     from drkit.vault.site import open_site
+    from drkit.verify import run as verify_run
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
@@ -101,7 +101,7 @@ def verify(
 
 
 def _verify_upgrade(site: Site, request: VerifyRequest, major: int, *, as_json: bool) -> int:
-    from drkit.backup.verify_upgrade import verify_upgrade
+    from drkit.verify.upgrade import verify_upgrade
 
     with reporter() as progress:
         result = verify_upgrade(site, request, major, progress)

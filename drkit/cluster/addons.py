@@ -31,15 +31,15 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.kube.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
-from drkit.cluster.nodes.node import Node
 from drkit.common import safe_yaml
-from drkit.common.config.model import Config
-from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.yaml_writer import dump_yaml
+from drkit.config.model import Config
+from drkit.config.patch_section import ObjectPatch
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.client import HttpApi

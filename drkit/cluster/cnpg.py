@@ -11,8 +11,8 @@ from urllib.parse import quote, urlencode
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import CLUSTER_LABEL, PostgresView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import CLUSTER_LABEL, PostgresView
 from drkit.common.errors import KubeUnreachable, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll

@@ -17,10 +17,10 @@ from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists
 from drkit.cluster.kube.object_diff import ADDED, ObjectChange, diff_objects
 from drkit.common import safe_yaml
-from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import ConfigurationError, KubeRefused
 from drkit.common.text_format import printable
 from drkit.common.yaml_writer import dump_yaml
+from drkit.config.patch_section import ChartPatch, ObjectPatch
 
 _SERVER_METADATA: Final = frozenset({"creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"})
 

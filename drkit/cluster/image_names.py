@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from drkit.common.config.image_section import ImagesConfig
+from drkit.config.image_section import ImagesConfig
 
 _DEFAULT_REGISTRY = "docker.io"
 _PUBLIC_REGISTRIES = (

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.views.workload_views import ContainerView, DeploymentView
+from drkit.cluster.views.workloads import ContainerView, DeploymentView
 
 _AUTOSCALED_NAME = re.compile(r"(.+)-[0-9a-f]{10,19}(-r[0-9a-f]{6})?")
 """The pool and a random 63-bit number. A restore may have added its suffix."""

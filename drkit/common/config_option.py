@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from drkit.common.config_location import find_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.text_format import printable
 
@@ -72,8 +73,6 @@ def add_config_option(text: str) -> str:
 
 
 def _is_default(file: Path) -> bool:
-    from drkit.common.config.loader import find_config  # noqa: PLC0415 - slow to import
-
     with suppress(ConfigurationError, OSError):
         return find_config(None).samefile(file)
     return file == Path("drkit.yaml") and not file.exists()

@@ -12,10 +12,10 @@ from enum import Enum, auto
 
 from pydantic import computed_field
 
-from drkit.common.config.model import Config
 from drkit.common.errors import UsageError
 from drkit.common.state_files import StateFile
 from drkit.common.values import PreciseTimestamp, Value
+from drkit.config.model import Config
 from drkit.drill import history
 from drkit.drill.resolved_scenario import KIND_NAMES, SINGLE_POD, SINGLE_POD_LOST, Drill, Probe, RequestPath, drill_name
 from drkit.drill.verdict import LOST, Verdict

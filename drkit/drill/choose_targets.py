@@ -10,12 +10,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-from drkit.cluster.views.network_views import ServiceView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.network import ServiceView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
-from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.probes.database import DATABASE
 from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
 from drkit.drill.scenario_model import (
     EACH_SERVER,

@@ -11,21 +11,21 @@ from typing import Final
 
 from drkit.cluster.declared_patches import PatchResult, check_patches
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.views.cluster_view import ClusterView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import HEALTHY_PHASE, PostgresView
-from drkit.cluster.views.view import ObjectView
-from drkit.cluster.views.workload_views import WORKLOAD_VIEWS, DeploymentView, WorkloadView
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import HEALTHY_PHASE, PostgresView
+from drkit.cluster.views.workloads import WORKLOAD_VIEWS, DeploymentView, WorkloadView
 from drkit.common.clock import Clock, format_timestamp
-from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
+from drkit.config.patch_section import ChartPatch, ObjectPatch
 from drkit.drill.record import PatchSurvival, Recorder
-from drkit.providers import provider
-from drkit.providers.provider import TargetHealth
+from drkit.providers import base as provider
+from drkit.providers.base import TargetHealth
 
 HEALTH_VIEWS = (NodeView, *WORKLOAD_VIEWS, PostgresView, PodView)
 _SUBJECT_LABELS = {"Node": "node", "Pod": "pod", "Cluster": "PostgreSQL cluster"}

@@ -10,16 +10,16 @@ from http import HTTPStatus
 from typing import Self
 
 from drkit.cluster.kube.api import Object, Watch, WatchableApi
-from drkit.cluster.views.network_views import SliceView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.cluster.views.view import ObjectView
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.network import SliceView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
 from drkit.drill import object_changes
 from drkit.drill.object_changes import ChangeWriter, ClusterChange, diff_views
 from drkit.drill.record import API_LOST, API_RESTORED, Recorder
-from drkit.providers.provider import TargetHealth
+from drkit.providers.base import TargetHealth
 
 _JOIN_TIMEOUT_SECONDS = 5.0
 _BALANCER = "load balancer"

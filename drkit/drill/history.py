@@ -19,9 +19,9 @@ from drkit.common.errors import ClusterBusy, UsageError
 from drkit.common.redaction import mask
 from drkit.common.state import state_dir
 from drkit.common.state_files import StateFile
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import RecordEntry, read_record
-from drkit.drill.report.suite_report import SuiteResult
+from drkit.drill.report.suite import SuiteResult
 from drkit.drill.report.trend import Trend, build_trend
 from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.drill.verdict import OUTCOMES, DrillFiles, Verdict

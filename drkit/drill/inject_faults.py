@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process, shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
 from drkit.common.retries import (
@@ -16,12 +16,12 @@ from drkit.common.retries import (
 )
 from drkit.common.waiting import poll
 from drkit.drill.cluster_health import health_subject
-from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
-from drkit.drill.faults.fault import Fault, FaultContext
+from drkit.drill.faults.base import Fault, FaultContext
 from drkit.drill.faults.fill_disk import FillDisk
+from drkit.drill.faults.kubernetes_api import Cordon, DeletePod, Drain
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
-from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
-from drkit.drill.faults.provider_faults import Detach, PowerOff
+from drkit.drill.faults.processes import KillProcess, RestartService, UpgradeK3s
+from drkit.drill.faults.provider import Detach, PowerOff
 from drkit.drill.faults.stall_node import Stall
 from drkit.drill.record import (
     ACKNOWLEDGED,

@@ -14,17 +14,17 @@ import dns.message
 
 from drkit.cluster.kube.api import KubeApi, WatchableApi
 from drkit.cluster.kube.kubeconfig import ApiAccess
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import is_port_open
-from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.pod_client import PodClient
-from drkit.cluster.views.network_views import NetworkPolicyView
+from drkit.cluster.views.network import NetworkPolicyView
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, ProberFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
 from drkit.drill import wait_events
 from drkit.drill.cluster_watcher import ClusterWatcher
 from drkit.drill.probes import prober
-from drkit.drill.probes.probe_database import ROLE
+from drkit.drill.probes.database import ROLE
 from drkit.drill.probes.prober import Address, ProberProcess, TunnelPool
 from drkit.drill.probes.prober_config import (
     AnyRequest,
@@ -41,7 +41,7 @@ from drkit.drill.record import Recorder
 from drkit.drill.refusals import TUNNELED_KINDS
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_KINDS, TCP, VIA_AFFECTED, Probe
 from drkit.drill.snapshot import ClusterSnapshot
-from drkit.providers.provider import TargetHealth
+from drkit.providers.base import TargetHealth
 
 _WATCH_SECONDS = 30.0
 

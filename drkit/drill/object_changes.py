@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple
 
-from drkit.cluster.views.network_views import SliceView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.cluster.views.view import ObjectView
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.network import SliceView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.record import WATCH_ERROR, Recorder
-from drkit.providers.provider import HEALTHY, TargetHealth
+from drkit.providers.base import HEALTHY, TargetHealth
 
 REMOVED = "removed"
 """Detail key that marks an event caused by the removal of its object."""

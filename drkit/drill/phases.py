@@ -19,7 +19,7 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.progress import Reporter
 from drkit.common.waiting import poll
-from drkit.drill.faults.fault import Fault
+from drkit.drill.faults.base import Fault
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import (
     ACKNOWLEDGED,

@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.views.cluster_view import ClusterView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.workload_views import DeploymentView, WorkloadView
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.workloads import DeploymentView, WorkloadView
 from drkit.common.errors import KubeRefused
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Ref

@@ -9,30 +9,30 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from drkit.cluster import lease
 from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeApi, KubeClient
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.nodes.node import Node
 from drkit.cluster.sql.pod_client import PodClient
-from drkit.cluster.sql.sql_session import StatementFailed
-from drkit.cluster.views.cluster_view import ClusterView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import BudgetView, PodView
-from drkit.common.config.sections import DrillsConfig
+from drkit.cluster.sql.session import StatementFailed
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import BudgetView, PodView
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
+from drkit.config.sections import DrillsConfig
 from drkit.drill.cluster_health import health_problem, health_subject
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.base import FaultAssessment
 from drkit.drill.pod_spread import find_crowded
-from drkit.drill.probes.probe_database import InstanceAccess
+from drkit.drill.probes.database import InstanceAccess
 from drkit.drill.refusals import BackupAge, BudgetStatus, Preconditions
 from drkit.drill.resolved_scenario import Drill, RequestPath
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.providers.power_control import PowerControl
 from drkit.vault.points import selection
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 
 BACKUP_LIMIT = 26 * 3600.0
 """The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""

@@ -13,14 +13,14 @@ from datetime import datetime
 from itertools import accumulate
 
 from drkit.cluster.lease import LeaseHolder
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.clock import format_timestamp
-from drkit.common.config.time_formats import DailyWindow
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import first_lines, format_duration
 from drkit.common.values import Ref
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.config.time_formats import DailyWindow
+from drkit.drill.faults.base import FaultAssessment
 from drkit.drill.resolved_scenario import DNS, NOTHING_LOST, PROMOTED, SQL_KINDS, VIA_AFFECTED, Drill, Injection
 
 NOT_ALLOWED = "not-allowed"

@@ -12,10 +12,10 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.views.cluster_view import ClusterView
-from drkit.cluster.views.data_views import ConfigMapView, SecretView
-from drkit.cluster.views.network_views import IngressView
-from drkit.cluster.views.workload_views import WorkloadView
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.network import IngressView
+from drkit.cluster.views.workloads import WorkloadView
 from drkit.common.errors import KubeRefused
 from drkit.common.values import Ref
 from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, TCP, Drill, Probe, RequestPath

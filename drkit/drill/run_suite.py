@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.cluster.lease import HeldLease, acquire_lease
-from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import find_config
-from drkit.common.config.pod_config import DRILLS_COMPONENT, own_component
+from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import format_duration
+from drkit.config.in_pod import DRILLS_COMPONENT, own_component
 from drkit.drill import history
 from drkit.drill.baseline import GoalPolicy
-from drkit.drill.plan_drill import DrillPlan, DrillTask, plan_drill
+from drkit.drill.plan import DrillPlan, DrillTask, plan_drill
 from drkit.drill.refusals import NeedsOtherNode, NotApplicable, blocking_refusals, check_forceable, require_applicable
-from drkit.drill.report.suite_report import (
+from drkit.drill.report.suite import (
     CLAIMS,
     FAILED,
     NIGHTLY,
@@ -33,12 +33,12 @@ from drkit.drill.report.suite_report import (
 )
 from drkit.drill.report.verdict_text import verdict_headline
 from drkit.drill.resolved_scenario import drill_name
-from drkit.drill.run_drill import run_drill
+from drkit.drill.revert import lock_drills, recover_api, require_clean
+from drkit.drill.run import run_drill
 from drkit.drill.scenario_files import ScenarioFile, find_scenario, find_scenarios, load_scenarios, load_suite
 from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import ClusterSnapshot, find_postgres
 from drkit.drill.target_cluster import DrillCluster, open_target_cluster
-from drkit.drill.undo_drills import lock_drills, recover_api, require_clean
 from drkit.drill.verdict import Verdict
 from drkit.vault.site import read_own_config
 

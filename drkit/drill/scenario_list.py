@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from drkit.common.config.loader import find_config
+from drkit.common.config_location import find_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.values import PreciseTimestamp, Value
 from drkit.drill import history

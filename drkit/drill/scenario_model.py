@@ -27,9 +27,9 @@ from pydantic import (
     model_validator,
 )
 
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.sections import Model
-from drkit.common.config.time_formats import DURATION_PATTERN, try_parse_duration
+from drkit.config.health_section import HealthUrl
+from drkit.config.sections import Model
+from drkit.config.time_formats import DURATION_PATTERN, try_parse_duration
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROBE_KINDS, SQL_WRITE
 
 _SIZES = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
 from drkit.common.values import Ref, Value
 from drkit.drill import history
 from drkit.drill.pod_spread import Spread, restore_spread
-from drkit.drill.probes import probe_database
+from drkit.drill.probes import database as probe_database
 from drkit.drill.target_cluster import DrillCluster
 from drkit.vault.points.archive_names import slug
 

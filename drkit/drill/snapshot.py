@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
-from drkit.cluster.views.cluster_view import ClusterView
-from drkit.cluster.views.network_views import ServiceView, SliceView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import BudgetView, PodView
-from drkit.cluster.views.postgres_views import PoolerView, PostgresView
-from drkit.common.config.health_section import HealthUrl
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.network import ServiceView, SliceView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import BudgetView, PodView
+from drkit.cluster.views.postgres import PoolerView, PostgresView
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref
+from drkit.config.health_section import HealthUrl
 from drkit.drill.cluster_health import HEALTH_VIEWS
 from drkit.drill.resolved_scenario import API_SERVICE
-from drkit.providers.provider import TargetHealth
+from drkit.providers.base import TargetHealth
 
 SNAPSHOT_VIEWS = (*HEALTH_VIEWS, PoolerView, ServiceView, SliceView, BudgetView)
 

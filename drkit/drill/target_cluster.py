@@ -15,21 +15,21 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine, connect_node, etcd_machines, is_port_open
-from drkit.cluster.nodes.node import Node
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, KubeUnreachable
 from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import LOCAL_WATCHDOG
+from drkit.drill.faults.base import FaultAssessment
 from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertWatchdog
+from drkit.providers.base import TargetHealth
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import ProviderPlugin, find_plugin, is_disposable
 from drkit.providers.power_control import PowerControl, PowerControlSpec
-from drkit.providers.provider import TargetHealth
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.object_changes import ChangeWriter, ClusterChange
-from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.probes.database import DATABASE
 
 _SILENCE_SECONDS: Final = 10.0
 """A node that loses its power closes no connection."""

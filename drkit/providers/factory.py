@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, ProviderFailed
 from drkit.common.progress import PlainReporter, Reporter
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import Server
+from drkit.providers.base import Provider, ProviderVolume
 from drkit.providers.hetzner import project
 from drkit.providers.plugins import find_plugin
 from drkit.providers.power_control import PowerControl, PowerControlSpec
-from drkit.providers.provider import Provider, ProviderVolume
-from drkit.providers.ssh_provider import SshProvider
+from drkit.providers.ssh import SshProvider
 
 
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
@@ -25,7 +25,7 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     if plugin := find_plugin(target.provider):
         return plugin.create_provider(config.cluster.name, reporter)
     if target.provider == "hetzner":
-        from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
+        from drkit.providers.hetzner.provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
         return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
     machines = [*target.servers, *target.agents, *target.etcd]
@@ -41,7 +41,7 @@ def server_architecture(provider: str | None, server_type: str) -> str:
 
 def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]:
     """Return the volumes in the Hetzner project of the target ``name``, by CSI volume handle."""
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
+    from drkit.providers.hetzner.provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
     return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), PlainReporter()).list_volumes()
 
@@ -71,7 +71,7 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
     if plugin := find_plugin(spec.provider):
         return plugin.create_power_control(spec.arguments["cluster"])
     if spec.provider == "hetzner":
-        from drkit.providers.hetzner.hetzner_power import HetznerPower  # noqa: PLC0415 - slow to import
+        from drkit.providers.hetzner.power import HetznerPower  # noqa: PLC0415 - slow to import
 
         return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
     raise ProviderFailed(f"unknown provider {spec.provider}")

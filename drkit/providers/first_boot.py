@@ -24,11 +24,11 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ProviderFailed
 from drkit.common.process import tail
 from drkit.common.redaction import register_secret
-from drkit.providers.provider import SSH_PORT, DesiredNetwork, DesiredServer, Provider, ProvisionedServer
+from drkit.providers.base import SSH_PORT, DesiredNetwork, DesiredServer, Provider, ProvisionedServer
 
 KEY_TYPE = "ssh-ed25519"
 HOST_KEY_LABEL = "drkit-host-key"

@@ -7,13 +7,13 @@ from functools import cache
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Protocol
 
-from drkit.common.config.provider_names import BUILT_IN_PROVIDERS, PROVIDER_ENTRY_POINTS
 from drkit.common.progress import Reporter
+from drkit.config.provider_names import BUILT_IN_PROVIDERS, PROVIDER_ENTRY_POINTS
+from drkit.providers.base import Provider
 from drkit.providers.power_control import BalancerCheck, PowerControl
-from drkit.providers.provider import Provider
 
 if TYPE_CHECKING:
-    from drkit.cluster.views.workload_views import WorkloadView
+    from drkit.cluster.views.workloads import WorkloadView
 
 
 class ProviderPlugin(Protocol):

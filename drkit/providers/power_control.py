@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from drkit.providers.provider import TargetHealth
+from drkit.providers.base import TargetHealth
 
 POWER_TIMEOUT_SECONDS = 60.0
 """How long a request is retried. A fault that arrives later than this is useless for a drill."""

@@ -11,13 +11,10 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
-from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError
+from drkit.config.sections import Target
 from drkit.providers import naming
-from drkit.providers.hetzner import firewall_rules, old_servers, project
-from drkit.providers.hetzner.shared_resources import describe_network
-from drkit.providers.plugins import default_balancer, find_plugin
-from drkit.providers.provider import (
+from drkit.providers.base import (
     AGENT,
     ETCD,
     SERVER,
@@ -31,6 +28,9 @@ from drkit.providers.provider import (
     ServerFallback,
     SshKey,
 )
+from drkit.providers.hetzner import firewall_rules, old_servers, project
+from drkit.providers.hetzner.shared_resources import describe_network
+from drkit.providers.plugins import default_balancer, find_plugin
 
 Raw = Mapping[str, Any]
 

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.providers.factory import server_architecture
-from drkit.steps.step import RestoreContext
+from drkit.steps.base import RestoreContext
 from drkit.target.infrastructure import checking_hosts, connect_host, desired_resources
 from drkit.target.machines import kubernetes_architecture
 

@@ -6,19 +6,19 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import NEW_CLUSTER
 from drkit.common.errors import DrkitError, LossNotAccepted, NoSuchPoint, PreflightFailed, VaultLocked
 from drkit.common.findings import Finding, Severity
+from drkit.config.model import Config
+from drkit.config.sections import NEW_CLUSTER
 from drkit.providers.factory import create_provider
 from drkit.restore.architecture import check_existing_hosts
 from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_first_plan
-from drkit.restore.previous_restores import find_conflicting, read_previous
+from drkit.restore.previous_runs import find_conflicting, read_previous
 from drkit.restore.traffic_cutover import describe_unmoved_traffic
+from drkit.steps.base import RestorePlan
 from drkit.steps.executor import step_classes
 from drkit.steps.request import RestoreRequest
-from drkit.steps.step import RestorePlan
 from drkit.steps.target_lock import running_restores
 
 NO_REBUILD = "no-rebuild"

@@ -15,8 +15,9 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import Journal
 from drkit.restore.image_pulls import report_image_pulls
 from drkit.restore.open_backups import Backups, remove_unused_recoveries
+from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import prepare_report_page, save_report
-from drkit.restore.restore_report import RestoreReport, build_report
+from drkit.steps.base import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.restore_journal import (
     AttemptEntry,
@@ -28,7 +29,6 @@ from drkit.steps.restore_journal import (
     read_history,
 )
 from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summary
-from drkit.steps.step import RecoveryStep, RestoreContext, RestorePlan
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points import archive_names
 

@@ -13,7 +13,7 @@ from drkit.steps.request import LATEST, RestoreRequest
 from drkit.vault.points.archive_names import point_time, sealed_point_ids, slug
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import Shrinkage
-from drkit.vault.points.point import Point, regular_points, superseded_points
+from drkit.vault.points.model import Point, regular_points, superseded_points
 from drkit.vault.points.selection import SelectedSource
 
 _CLOCK_TOLERANCE = timedelta(minutes=1)

@@ -13,6 +13,8 @@ from drkit.common import state
 from drkit.common.errors import LossNotAccepted, NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.interfaces.extraction import ExtractCall, archive_file_name
+from drkit.interfaces.restorer import RestoredTable, TableRestorer
 from drkit.restore.assess_plan import assess_plan
 from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
 from drkit.restore.planner import planned_sources, recovery_plan, source_selectors, with_avoidable_losses
@@ -21,16 +23,14 @@ from drkit.restore.resolve_request import require_items, resolve_request
 from drkit.restore.undo_run import UndoPreview
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.sources.selectors import known_sources, resolve_selector
-from drkit.steps.extraction import ExtractCall, archive_file_name
+from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedChange
 from drkit.steps.request import RestoreRequest, TableRequest
-from drkit.steps.restorer import RestoredTable, TableRestorer
-from drkit.steps.step import RestorePlan
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_names import slug
-from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.model import SourceCopies
 from drkit.vault.points.selection import require_configured_vaults
 from drkit.vault.site import Site
-from drkit.vault.vault import Vault
 
 
 class ExtractedFiles(Value):

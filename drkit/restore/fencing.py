@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 
 from drkit.cluster.kube import kubeconfig
-from drkit.common.config.health_section import HealthUrl
 from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
+from drkit.config.health_section import HealthUrl
 from drkit.restore import old_cluster
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.request import RestoreRequest
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 

@@ -11,13 +11,13 @@ from functools import partial
 from drkit.cluster.image_names import full_image_name
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, is_drkit_object, list_items
-from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.pods import PodView
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import first_lines, join_truncated, printable
 from drkit.common.waiting import poll
 from drkit.sources.kinds import saved_images
-from drkit.steps.step import RestoreContext, StepCall
+from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi
 
 _PULL_FAILURE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"})

@@ -12,12 +12,12 @@ from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed
 from drkit.common.progress import NullTask
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.restore.open_backups import Backups
 from drkit.sources.kinds import discover_named, find_kind
+from drkit.steps.base import RestoreContext, RestorePlan, StepCall
 from drkit.steps.plan_contents import PlannedChange
-from drkit.steps.source_discovery import start_discovery
-from drkit.steps.step import RestoreContext, RestorePlan, StepCall
-from drkit.steps.step_results import StepMessage
+from drkit.steps.results import StepMessage
 from drkit.target.admin_api import AdminApi
 from drkit.vault.site import Site
 

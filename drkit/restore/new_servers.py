@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from drkit.common import host_keys
-from drkit.common.config.model import Config
-from drkit.common.config.sections import SshConfig
+from drkit.cluster import host_keys
+from drkit.config.model import Config
+from drkit.config.sections import SshConfig
 from drkit.restore.request_checks import get_target
 from drkit.steps.plan_contents import Role
 from drkit.steps.restore_journal import RestoreHistory

@@ -20,13 +20,13 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.sections import ClusterConfig
-from drkit.common.tcp_banner import WrongBanner, require_banner
+from drkit.cluster.tcp_banner import WrongBanner, require_banner
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
+from drkit.config.health_section import HealthUrl
+from drkit.config.sections import ClusterConfig
+from drkit.providers.base import SSH_PORT, OldServerStatus
 from drkit.providers.hetzner.project import resource_addresses
-from drkit.providers.provider import SSH_PORT, OldServerStatus
 
 _CONNECT_SECONDS = 5.0
 

@@ -10,25 +10,26 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from drkit.backup.prune import RESUME_PERIOD
-from drkit.common.config.model import Config
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import Reporter
+from drkit.config.model import Config
+from drkit.interfaces.restorer import Restorer
+from drkit.prune.run import RESUME_PERIOD
 from drkit.restore.avoidable_losses import require_past_time
 from drkit.sources.kinds import KINDS, expected_sources_if_any, kind_of
+from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.recovered_points import RECOVERED, RECOVERED_FILES, read_recovered_point, remove_recovered_points
 from drkit.steps.request import LATEST, RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry
 from drkit.steps.restore_summaries import points_in_use
-from drkit.steps.restorer import Restorer
-from drkit.steps.step import RestoreContext, RestorePlan
-from drkit.steps.step_results import RecoveredPoints, StepMessage
+from drkit.steps.results import RecoveredPoints, StepMessage
+from drkit.vault.base import ConfiguredVaults, Vault
 from drkit.vault.copies.copied_vault import report_to
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings, require_point
-from drkit.vault.points.point import Point, SourceCopies
+from drkit.vault.points.model import Point, SourceCopies
 from drkit.vault.points.selection import (
     RecoverySet,
     SelectedSource,
@@ -38,7 +39,6 @@ from drkit.vault.points.selection import (
 )
 from drkit.vault.points.signing import Verifier
 from drkit.vault.site import ListedBackups, Site
-from drkit.vault.vault import ConfiguredVaults, Vault
 
 
 @dataclass(kw_only=True)

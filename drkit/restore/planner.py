@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
-from drkit.common.config.sections import LiveTarget
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.config.model import Config
+from drkit.config.sections import LiveTarget
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.step_order import order_steps
 from drkit.sources.kinds import KINDS, find_kind, kind_of
+from drkit.steps.base import RestorePlan, sort_steps
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
-from drkit.steps.step import RestorePlan, sort_steps
 from drkit.vault.points.selection import (
     RecoverySet,
     SelectedSource,

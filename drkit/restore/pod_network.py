@@ -15,13 +15,13 @@ from operator import not_
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, get_if_exists, list_items
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
-from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeRefused, RestoreFailed
 from drkit.common.text_format import first_lines
 from drkit.common.waiting import poll
-from drkit.steps.step import Step, StepCall, StepCategory
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.machines import TargetMachines
 

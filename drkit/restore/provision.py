@@ -11,17 +11,17 @@ from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot
-from drkit.providers.provider import ADOPTED, ProvisionedServer
+from drkit.providers.base import ADOPTED, ProvisionedServer
 from drkit.restore.architecture import check_existing_hosts, check_server_types
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER, Infrastructure
 from drkit.target.machines import NETWORK_STEP_ID, CreatedServer, NewNode, TargetMachines, ip_family, server_step_id

@@ -12,13 +12,13 @@ from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import BULK_LIMITS
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
+from drkit.config.model import Config
 from drkit.providers import factory
-from drkit.providers.provider import Provider, ResourceResult
-from drkit.restore.previous_restores import read_previous
+from drkit.providers.base import Provider, ResourceResult
+from drkit.restore.previous_runs import read_previous
 from drkit.restore.request_checks import get_target
 from drkit.restore.teardown import destroy_restore, read_points, require_unused
 from drkit.steps.restore_journal import record_status

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from drkit.common.findings import Finding, Severity
 from drkit.restore.fencing import FencedCluster, MovedTraffic
 from drkit.restore.traffic_cutover import UpdatedDns
+from drkit.steps.base import RestorePlan
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import RestoreHistory
-from drkit.steps.step import RestorePlan
-from drkit.steps.step_results import GivenUp
+from drkit.steps.results import GivenUp
 from drkit.target.machines import CreatedServer
 
 NOT_ADOPTED = Finding(subject="adoption", message="the new cluster has no backups yet", hint="drkit adopt")

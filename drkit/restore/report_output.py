@@ -20,7 +20,7 @@ from drkit.common.text_format import (
 )
 from drkit.common.time_axis import TimeAxis
 from drkit.common.values import to_document
-from drkit.restore.restore_report import RestoreReport, open_tasks
+from drkit.restore.report import RestoreReport, open_tasks
 from drkit.steps.recovered_points import RECOVERED
 from drkit.vault.points.archive_names import point_time
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import difflib
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError, UsageError
+from drkit.config.model import Config
+from drkit.config.sections import Target
 from drkit.sources.kinds import find_kind
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
-from drkit.steps.step import RestorePlan
 
 
 def check_options(request: RestoreRequest, *, resuming: bool = False) -> None:

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, UsageError
+from drkit.interfaces.restorer import Contents, TableRestorer
 from drkit.restore.open_backups import Backups
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_archived
 from drkit.steps.request import RestoreRequest, parse_paths
-from drkit.steps.restorer import Contents, TableRestorer
 from drkit.vault.points.selection import SelectedSource
 
 

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from drkit.common.config.model import Config
 from drkit.common.errors import LossNotAccepted, PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
+from drkit.config.model import Config
 from drkit.restore.assess_plan import assess_plan, probe_target
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.live_changes import LiveData, list_changes
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
-from drkit.restore.previous_restores import find_resumable, read_previous
+from drkit.restore.previous_runs import find_resumable, read_previous
+from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_restore_request
 from drkit.restore.resolve_request import require_items, resolve_request
-from drkit.restore.restore_report import PlanPreview, RestoreReport
 from drkit.sources.selectors import expand_selector
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
-from drkit.steps.step import RestorePlan
 from drkit.vault.site import Site
 
 _RECOVERY_HINT = "a source that is archived continuously loses least with a time just before the loss (--at)"

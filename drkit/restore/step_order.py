@@ -8,8 +8,8 @@ from drkit.restore.fencing import Fence
 from drkit.restore.pod_network import CheckPodNetwork
 from drkit.restore.provision import CheckApi, provision_steps
 from drkit.restore.traffic_cutover import dns_steps, traffic_steps
+from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.step import Step
 
 
 def order_steps(draft: PlanDraft) -> tuple[Step, ...]:

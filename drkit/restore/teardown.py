@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
+from drkit.config.model import Config
 from drkit.providers import factory, naming
-from drkit.providers.provider import Provider, ResourceResult
+from drkit.providers.base import Provider, ResourceResult
 from drkit.restore import old_cluster
 from drkit.restore.fencing import Fence
-from drkit.restore.previous_restores import find_destroyable, read_previous
+from drkit.restore.previous_runs import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
 from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.kinds import kind_of
@@ -24,7 +24,7 @@ from drkit.steps.restore_journal import record_status
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, journal_paths, read_summaries
 from drkit.steps.target_lock import lock_target
 from drkit.vault.points.archive_names import point_time
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 

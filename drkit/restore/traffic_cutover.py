@@ -11,18 +11,18 @@ from contextlib import contextmanager, suppress
 from operator import not_
 
 from drkit.common import process
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.sections import DnsName
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.waiting import poll
+from drkit.config.health_section import HealthUrl
+from drkit.config.sections import DnsName
+from drkit.providers.base import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.providers.plugins import default_balancer
-from drkit.providers.provider import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.restore import old_cluster
 from drkit.restore.fencing import CutoverStep, MovedTraffic
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.step_results import OldDnsRecord
+from drkit.steps.results import OldDnsRecord
 from drkit.target.infrastructure import HETZNER, Infrastructure
 from drkit.target.machines import TargetMachines, ip_family
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from drkit.common.errors import DrkitError, NoSuchPoint, SimilarNameExists
 from drkit.common.text_format import join_truncated
+from drkit.interfaces.restorer import Contents
 from drkit.restore.open_backups import Backups
 from drkit.restore.resolve_request import backups_of_source, read_contents, require_items, sources_with_items
 from drkit.sources.kinds import expected_sources
 from drkit.steps.request import LATEST, RestoreRequest
-from drkit.steps.restorer import Contents
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource, is_removed, is_selected
 
 _MAX_LISTED = 5

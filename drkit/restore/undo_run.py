@@ -9,26 +9,26 @@ from drkit.backup.settle_shrinkage import settle_shrinkage
 from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.interfaces.restorer import TableRestorer
 from drkit.restore.assess_plan import assess_plan
 from drkit.restore.attempt import start_attempt
 from drkit.restore.live_changes import LiveData, list_changes, removal_commands
 from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
-from drkit.restore.previous_restores import read_previous
+from drkit.restore.previous_runs import read_previous
+from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import check_options
 from drkit.restore.resolve_request import resolve_request
-from drkit.restore.restore_report import RestoreReport
 from drkit.restore.run import require_ready
 from drkit.restore.undo_points import choose_points
 from drkit.sources.kinds import find_kind
 from drkit.sources.selectors import known_sources, resolve_archived
+from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedChange, PlannedSource
 from drkit.steps.request import RestoreRequest
-from drkit.steps.restorer import TableRestorer
-from drkit.steps.step import RestorePlan
 from drkit.target.live_objects import AlsoDeleted
 from drkit.vault.points.archive_names import point_time
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 

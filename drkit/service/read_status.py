@@ -8,29 +8,26 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from drkit.backup import read_log, recoverability
-from drkit.backup.escrow import export_bundle
-from drkit.backup.escrow.bundle import CONFIG
-from drkit.backup.escrow.collect_keys import collect_local_key_material
-from drkit.backup.known_problems import failed_trials, known_problems
-from drkit.backup.recoverability import Recoverability, assess_recoverability
 from drkit.backup.shrinkage import unaccepted_losses
 from drkit.backup.source_history import read_backup_history
 from drkit.common import state
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import read_config_text
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DATABASES
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
+from drkit.config.loader import read_config_text
+from drkit.config.model import Config
+from drkit.config.sections import DATABASES
 from drkit.drill import history
+from drkit.escrow import export_bundle
+from drkit.escrow.bundle import CONFIG
+from drkit.escrow.collect_keys import collect_local_key_material
 from drkit.providers.hetzner import storage_box
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
-from drkit.restore.previous_restores import find_unadopted
-from drkit.restore.restore_report import RestoreReport
+from drkit.restore.previous_runs import find_unadopted
+from drkit.restore.report import RestoreReport
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.published_escrow import read_published_escrow
 from drkit.service.in_cluster.remote_history import read_remote_status
@@ -49,6 +46,7 @@ from drkit.service.monitor.status_facts import (
 from drkit.service.monitor.storage_location import find_onsite_vaults, is_on_same_disk_as_keys
 from drkit.service.schedule import job_records
 from drkit.sources.kinds import has_no_databases, read_continuous_status
+from drkit.vault.base import Vault
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, list_vaults, open_descriptor
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
@@ -60,10 +58,12 @@ from drkit.vault.points.missing_archives import (
     missing_points,
     read_all_recorded_archives,
 )
-from drkit.vault.points.point import regular_points
+from drkit.vault.points.model import regular_points
 from drkit.vault.points.signing import Verifier
 from drkit.vault.site import ListedBackups, Site
-from drkit.vault.vault import Vault
+from drkit.verify import read_log, recoverability
+from drkit.verify.known_problems import failed_trials, known_problems
+from drkit.verify.recoverability import Recoverability, assess_recoverability
 
 _NO_REPOSITORY = "there is no repository yet"
 

@@ -11,26 +11,27 @@ from urllib.parse import SplitResult, urlsplit
 
 import pyrage
 
-from drkit.backup.escrow.export_bundle import generated_key_path
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines
-from drkit.cluster.views.data_views import ClaimView
-from drkit.cluster.views.network_views import IngressView
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.workload_views import WORKLOAD_VIEWS
+from drkit.cluster.views.data import ClaimView
+from drkit.cluster.views.network import IngressView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.workloads import WORKLOAD_VIEWS
 from drkit.common import state
-from drkit.common.config import loader, secrets
-from drkit.common.config.loader import load_config, update_config
-from drkit.common.config.model import Config
-from drkit.common.config.references import KeyPath, find_secret_references
-from drkit.common.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.redaction import register_secret
 from drkit.common.values import Ref
+from drkit.config import loader, secrets
+from drkit.config.loader import load_config, update_config
+from drkit.config.model import Config
+from drkit.config.references import KeyPath, find_secret_references
+from drkit.config.sections import NEW_CLUSTER, SOURCE_GROUPS, Secret
+from drkit.escrow.export_bundle import generated_key_path
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.providers.hetzner import project
 from drkit.service.monitor.job_events import BACKUP
 from drkit.service.monitor.notifier import AppriseServices, register_url_secrets
-from drkit.setup.checks.hetzner_checks import probe_token
+from drkit.setup.checks.hetzner import probe_token
 from drkit.setup.config_file import BACKUP_SCHEDULES
 from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
@@ -43,7 +44,6 @@ from drkit.setup.discover import (
 )
 from drkit.setup.vault_keys import make_vault_keys, vault_login
 from drkit.sources.kinds import KINDS, discover_sources
-from drkit.steps.source_discovery import start_discovery
 from drkit.vault.points.archive_names import slug
 
 Changes = dict[KeyPath, Any]

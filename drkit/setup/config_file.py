@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from secrets import token_hex
 
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable, wrap_line
 from drkit.setup.discover import (

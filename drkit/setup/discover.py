@@ -29,14 +29,14 @@ from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.nodes.ssh_connection import default_key_files
-from drkit.cluster.views.network_views import IngressView
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.network import IngressView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
+from drkit.config.sections import SshConfig
 from drkit.providers.hetzner import project
 from drkit.sources.kinds import KINDS
 
@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 READ_TOKEN_VARIABLE = "HCLOUD_READ_TOKEN"  # noqa: S105 - a name
-PASSPHRASE_FILE = "{vault}.passphrase"
+PASSPHRASE_FILE = "{vault}.passphrase"  # noqa: S105 - the name of a file
 SSH_KEY_FILE = "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vault-keys.pub"
 """ssh-copy-id requires this suffix."""

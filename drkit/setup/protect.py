@@ -5,25 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from drkit.backup.backup_run import BackupRequest, backup
-from drkit.backup.copy_run import CopyRequest, copy_backups
-from drkit.backup.escrow.bundle import read_identity
-from drkit.backup.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
-from drkit.backup.escrow.renew_bundle import renew_bundle
-from drkit.backup.verify_run import VerifyRequest, verify
+from drkit.backup.run import BackupRequest, backup
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config, read_config_text
-from drkit.common.config.sections import WAL, Secret
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter
+from drkit.config.loader import load_config, read_config_text
+from drkit.config.sections import WAL, Secret
+from drkit.copy.run import CopyRequest, copy_backups
+from drkit.escrow.bundle import read_identity
+from drkit.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
+from drkit.escrow.renew_bundle import renew_bundle
 from drkit.service.monitor.copy_status import read_copy_facts
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.read_status import read_status
-from drkit.setup.chart.chart_values import add_chart_settings, link_values, require_dead_mans_switch
-from drkit.setup.checks.hetzner_checks import check_token_scope
+from drkit.setup.chart.values import add_chart_settings, link_values, require_dead_mans_switch
+from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (
     Ask,
     SetupChoices,
@@ -37,6 +36,7 @@ from drkit.setup.complete_config import (
 from drkit.setup.discover import READ_TOKEN_VARIABLE, TOKEN_FILE
 from drkit.setup.start_jobs import start_jobs
 from drkit.vault.site import Site, open_site
+from drkit.verify.run import VerifyRequest, verify
 
 SOURCES = "sources"
 """The subject of the findings about added sources."""

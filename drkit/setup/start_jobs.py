@@ -12,8 +12,8 @@ from drkit.common.progress import Reporter
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.schedule.install_service import install_schedule
 from drkit.service.schedule.job_records import lock_name
-from drkit.setup.chart.chart_secrets import update_secrets
 from drkit.setup.chart.node_image import is_pushed, restore_image
+from drkit.setup.chart.secrets import update_secrets
 from drkit.vault.site import Site, open_site
 
 _SUBJECT = "schedule"

@@ -14,14 +14,15 @@ from typing import Any
 from drkit import __version__
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import process, state
-from drkit.common.config import secrets
-from drkit.common.config.loader import find_config, load_config
-from drkit.common.config.model import Config
-from drkit.common.config.references import find_secret_references
+from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.redaction import mask_credentials
 from drkit.common.text_format import printable_lines
 from drkit.common.values import Value
+from drkit.config import secrets
+from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.references import find_secret_references
 
 _HEADING = "drkit support bundle\n"
 _PROGRAMS = (("ssh", "-V"), ("pg_dump", "--version"), ("bwrap", "--version"), ("docker", "--version"))

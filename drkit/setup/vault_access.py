@@ -10,10 +10,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
-from drkit.common import host_keys, process
-from drkit.common.config.loader import load_config
-from drkit.common.config.sections import VaultConfig
+from drkit.cluster import host_keys
+from drkit.common import process
 from drkit.common.errors import HostKeyError, NoRepository, VaultUnreachable
+from drkit.config.loader import load_config
+from drkit.config.sections import VaultConfig
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
 from drkit.vault.site import open_site
 from drkit.vault.ssh_multiplexer import shared_connection

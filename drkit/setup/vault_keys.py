@@ -8,10 +8,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.common import process, state
-from drkit.common.config.model import default_wal_url
-from drkit.common.config.sections import CLUSTER, DATABASES
-from drkit.common.config.volume_section import volume_repositories_url
 from drkit.common.errors import ConfigurationError
+from drkit.config.model import default_wal_url
+from drkit.config.sections import CLUSTER, DATABASES
+from drkit.config.volume_section import volume_repositories_url
 from drkit.setup.discover import AUTHORIZED_KEYS_FILE, SSH_KEY_FILE
 
 VOLUME_KEY_FILE = "{vault}.volume-key"

@@ -7,21 +7,22 @@ from functools import partial
 from typing import Any
 
 from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
-from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import SourceFailed
+from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Reporter
 from drkit.common.watchdog import Watchdog
+from drkit.config.model import Config
+from drkit.config.sections import CLUSTER, DATABASES
+from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousStatus
+from drkit.interfaces.source import Details, Source, UnavailableSource
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.commands.kind import Commands
 from drkit.sources.images.kind import Images
 from drkit.sources.k3s.kind import Datastore, EtcdHosts, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
-from drkit.steps.continuous_archive import ContinuousArchive, ContinuousStatus
-from drkit.steps.source import Details, Source, UnavailableSource, run_isolated
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import SourceKind
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.selection import ExpectedSources
 from drkit.vault.site import Site

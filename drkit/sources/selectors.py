@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
 from drkit.common.errors import UsageError
+from drkit.config.model import Config
+from drkit.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
 from drkit.sources.kinds import KINDS, find_kind
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 
 _NAMESPACE_PREFIX = "namespace/"
 """For a namespace that has the name of a kind."""

@@ -1,1 +1,1 @@
-"""What the engines and the kinds of source share: sources, steps, plans and their execution."""
+"""The steps of a restore, the plan that orders them, and its execution."""

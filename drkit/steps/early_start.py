@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from drkit.common.errors import DrkitError
 from drkit.common.process import DeadlineExceeded
 from drkit.common.progress import NullTask
+from drkit.steps.base import RestoreContext, Step, StepCall
 from drkit.steps.restore_journal import RestoreEntry
-from drkit.steps.step import RestoreContext, Step, StepCall
 
 ASK_AGAIN_SECONDS = 5.0
 

@@ -21,12 +21,12 @@ from drkit.common.retries import (
     retry,
 )
 from drkit.common.waiting import poll
+from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.vault.copies.copied_vault import used_copies
 
 MAX_PARALLEL_STEPS = 16

@@ -25,10 +25,10 @@ from drkit.common.errors import (
     VaultLocked,
     VaultUnreachable,
 )
+from drkit.common.isolated_work import run_isolated
 from drkit.common.watchdog import Watchdog
-from drkit.steps.source import run_isolated
-from drkit.steps.step import StepCall
-from drkit.steps.step_results import GivenUp, StepResult
+from drkit.steps.base import StepCall
+from drkit.steps.results import GivenUp, StepResult
 
 _BY_OPTION = "given up with --give-up"
 _LAST_TRY_SECONDS = 30.0

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, TypeVar, cast
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Target
 from drkit.common.errors import UsageError
+from drkit.config.model import Config
+from drkit.config.sections import Target
+from drkit.steps.base import Step
 from drkit.steps.plan_contents import PendingData, PlannedMachine
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.step import Step
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 
 T = TypeVar("T")

@@ -14,9 +14,9 @@ from typing import BinaryIO, cast
 from drkit.common import state
 from drkit.common.errors import NoSuchPoint
 from drkit.common.state_files import StateFile
+from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import Descriptor
-from drkit.vault.points.point import Point
-from drkit.vault.vault import Vault
+from drkit.vault.points.model import Point
 
 RECOVERED = "(recovered)"
 """The vault of recovered sources. No configured vault can have this name."""

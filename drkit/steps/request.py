@@ -11,11 +11,11 @@ from typing import Annotated
 
 from pydantic import ConfigDict, Field
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Target
 from drkit.common.errors import UsageError
 from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
+from drkit.config.model import Config
+from drkit.config.sections import Target
 
 LATEST = "latest"
 FROM_BACKUP = "backup"

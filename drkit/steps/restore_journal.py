@@ -16,9 +16,9 @@ from drkit.common import state
 from drkit.common.redaction import mask_document
 from drkit.common.state_files import Journal
 from drkit.common.values import PreciseTimestamp, Value
+from drkit.steps.base import RestorePlan
 from drkit.steps.restore_summaries import RestoreSummary, RunStatus, read_entries
-from drkit.steps.step import RestorePlan
-from drkit.steps.step_results import StepMessage, StepResult, StoredResult, UnrestoredItem
+from drkit.steps.results import StepMessage, StepResult, StoredResult, UnrestoredItem
 from drkit.vault.points.archive_names import slug
 
 E = TypeVar("E")

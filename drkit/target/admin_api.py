@@ -17,15 +17,15 @@ from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS, RequestLimits
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
-from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import LiveTarget, Server, SshConfig, Target
 from drkit.common.errors import ClusterBusy, PreflightFailed, RestoreFailed
 from drkit.common.text_format import join_host_port
-from drkit.providers.provider import SSH_PORT
-from drkit.steps.step import RestoreContext, StepCall
-from drkit.steps.step_results import StepResult
+from drkit.config.sections import LiveTarget, Server, SshConfig, Target
+from drkit.providers.base import SSH_PORT
+from drkit.steps.base import RestoreContext, StepCall
+from drkit.steps.results import StepResult
 from drkit.target.machines import TargetMachines
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node
-from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.sections import Server
-from drkit.steps.step import StepCall
+from drkit.cluster.views.nodes import NodeView
+from drkit.config.sections import Server
+from drkit.steps.base import StepCall
 from drkit.target.admin_api import admin_api
 from drkit.target.machines import TargetMachines
 

@@ -7,17 +7,17 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import Server, Target
 from drkit.common.errors import ConfigurationError, NodeUnreachable, PreflightFailed
 from drkit.common.process import DeadlineExceeded
+from drkit.config.sections import Server, Target
 from drkit.providers import factory
-from drkit.providers.provider import DesiredResources, ProvisionedServer
+from drkit.providers.base import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
+from drkit.steps.base import RestoreContext, RestorePlan
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
-from drkit.steps.step import RestoreContext, RestorePlan
 from drkit.target.machines import TargetMachines, authorized_key
 
 SSH = "ssh"

@@ -8,7 +8,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.waiting import NotReady, wait_for
-from drkit.steps.step import RestoreContext, StepCall
+from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi, admin_api
 
 _DELETION_SECONDS = 600.0

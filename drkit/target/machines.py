@@ -14,21 +14,21 @@ from ipaddress import ip_address
 from pathlib import Path
 from tempfile import gettempdir
 
+from drkit.cluster.host_keys import write_known_hosts
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node
-from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
-from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import ConfigurationError
-from drkit.common.host_keys import write_known_hosts
 from drkit.common.state import workspace
+from drkit.config.sections import Server, SshConfig
+from drkit.providers.base import SSH_PORT, ProvisionedServer
 from drkit.providers.naming import original_name
-from drkit.providers.provider import SSH_PORT, ProvisionedServer
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.restore_journal import RestoreHistory, read_history
 from drkit.steps.restore_summaries import journal_paths, read_summaries
-from drkit.steps.step import RestoreContext
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 
 NETWORK_STEP_ID = "network"
 """The step that creates what the servers share."""

@@ -9,7 +9,7 @@ from typing import Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common.errors import TargetNotEmpty
-from drkit.providers.provider import REMOVED, ResourceResult
+from drkit.providers.base import REMOVED, ResourceResult
 
 REHEARSAL_LABEL: Final = "drkit.dev/rehearsal"
 """Holds the restore id. A namespace with this label is deleted when it expires."""

@@ -19,11 +19,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
-from drkit.common import errors, host_keys, process, state, watchdog
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import VaultConfig
-from drkit.common.config.volume_section import volume_repositories_url
+from drkit.cluster import host_keys
+from drkit.common import errors, process, state, watchdog
 from drkit.common.redaction import register_secret
 from drkit.common.retries import (
     Backoff,
@@ -31,13 +28,17 @@ from drkit.common.retries import (
     while_unreachable,
 )
 from drkit.common.streams import new_memory_file
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import VaultConfig
+from drkit.config.volume_section import volume_repositories_url
 from drkit.vault import borg_command, borg_locks, gate, guard
+from drkit.vault.base import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction, ResumableRead
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, record_size, repository_id_file
 from drkit.vault.ssh_multiplexer import shared_connection
-from drkit.vault.vault import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 
 _log = logging.getLogger(__name__)
 _Writer = TypeVar("_Writer", bound=ArchiveProcess)

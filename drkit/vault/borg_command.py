@@ -14,9 +14,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from drkit.common import errors, host_keys
-from drkit.common.config.sections import VaultSsh
+from drkit.cluster import host_keys
+from drkit.common import errors
 from drkit.common.process import tail
+from drkit.config.sections import VaultSsh
 from drkit.vault import guard
 
 CONNECT_SECONDS = 15

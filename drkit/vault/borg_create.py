@@ -22,8 +22,8 @@ from drkit.common.errors import VaultConnectionLost
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.vault import gate
+from drkit.vault.base import STALL_SECONDS, ArchiveInput
 from drkit.vault.borg_command import EXIT_SECONDS
-from drkit.vault.vault import STALL_SECONDS, ArchiveInput
 
 
 class SshDelay:

@@ -17,8 +17,8 @@ from drkit.common.retries import Policy, retry
 from drkit.common.streams import ReadAhead
 from drkit.common.waiting import poll
 from drkit.vault import borg_command
+from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg_locks import WriterSignal
-from drkit.vault.vault import STALL_SECONDS
 
 _POLL_SECONDS = 0.2
 _SKIPPED_BLOCK_BYTES = 256 * 1024

@@ -16,9 +16,9 @@ from pathlib import Path
 from drkit.common import state
 from drkit.common.errors import NoRepository, VaultLocked
 from drkit.common.progress import Reporter
+from drkit.vault.base import Vault
 from drkit.vault.borg_command import BorgPaths
 from drkit.vault.guard import NONCES_PER_SECOND
-from drkit.vault.vault import Vault
 
 _NONCE = "nonce"
 _TIMESTAMP = "manifest-timestamp"

@@ -12,20 +12,21 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 from drkit.common import process
-from drkit.common.config.loader import find_config, load_config
-from drkit.common.config.model import Config
-from drkit.common.config.setup_names import require_own_name
+from drkit.common.config_location import find_config
 from drkit.common.errors import DrkitError, NoSuchPoint, UsageError
 from drkit.common.progress import Reporter
+from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.setup_names import require_own_name
+from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.copies.copied_vault import CopiedVault, as_vaults, read_contents, with_copy_facts
-from drkit.vault.copies.stored_copy import StoredCopy, open_copies
+from drkit.vault.copies.stored import StoredCopy, open_copies
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.points.missing_archives import explain_missing_archives, missing_points, read_all_recorded_archives
 from drkit.vault.points.signing import Verifier, load_verifier
-from drkit.vault.vault import Vault
 
 
 class ListedBackups(NamedTuple):

@@ -15,9 +15,9 @@ from tempfile import gettempdir
 from urllib.parse import urlsplit
 
 from drkit.common import process
-from drkit.common.config.sections import VaultSsh
 from drkit.common.state import workspace
 from drkit.common.waiting import poll
+from drkit.config.sections import VaultSsh
 from drkit.vault import borg_command, ssh_wrapper
 from drkit.vault.borg_create import SshDelay
 

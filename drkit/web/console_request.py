@@ -10,9 +10,9 @@ from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_type_hints
 
 from pydantic import ConfigDict, Field
 
-from drkit.common.config.model import Config
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
+from drkit.config.model import Config
 from drkit.vault.site import Site, open_site, read_own_config
 
 R = TypeVar("R", bound=Value)

@@ -12,7 +12,7 @@ from drkit.common.progress import unexpected_error
 from drkit.web.console_request import ConsoleCall, ConsoleRequest
 from drkit.web.known_requests import KNOWN_REQUESTS
 from drkit.web.mailbox import Mailbox
-from drkit.web.pages.jobs_page import has_running_jobs
+from drkit.web.pages.jobs import has_running_jobs
 
 _IDLE_SECONDS = 120.0
 _POLL_SECONDS = 0.05

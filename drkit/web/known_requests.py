@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 from drkit.web.console_request import ConsoleRequest
-from drkit.web.pages.browse_page import DiffPoints, FindItems, ListItems, ListPoints, ShowItem
-from drkit.web.pages.drills_page import ListDrills, ShowDrill
-from drkit.web.pages.jobs_page import ListJobs, ShowJobLog, StartJobs
-from drkit.web.pages.plan_page import ListChoices, PlanRestore
-from drkit.web.pages.report_pages import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
-from drkit.web.pages.restores_page import ListRestores, ShowRestore
-from drkit.web.pages.time_line_page import ShowTimeLine
+from drkit.web.pages.browse import DiffPoints, FindItems, ListItems, ListPoints, ShowItem
+from drkit.web.pages.drills import ListDrills, ShowDrill
+from drkit.web.pages.jobs import ListJobs, ShowJobLog, StartJobs
+from drkit.web.pages.plan import ListChoices, PlanRestore
+from drkit.web.pages.reports import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
+from drkit.web.pages.restores import ListRestores, ShowRestore
+from drkit.web.pages.time_line import ShowTimeLine
 
 _REQUESTS: Final[tuple[type[ConsoleRequest[Any]], ...]] = (
     *(ShowStatus, ShowTimeLine, ShowAudit, ListRunbooks, ShowRunbook),

@@ -9,18 +9,18 @@ from contextlib import suppress
 from pathlib import Path
 
 from drkit.common import process, state
-from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed, SchedulerLocked
 from drkit.common.progress import Log
 from drkit.common.state_files import StateFile
 from drkit.common.values import Value
 from drkit.common.waiting import poll
+from drkit.config.model import Config
 from drkit.service.schedule.console_supervisor import ConsoleDirectory, supervise_console
 from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.vault.site import read_own_config
 from drkit.web.mailbox import Mailbox
 from drkit.web.server.login import issue_token
-from drkit.web.server.server_settings import ServerSettings
+from drkit.web.server.settings import ServerSettings
 
 _START_SECONDS = 60.0
 

@@ -6,7 +6,7 @@ from docker.errors import DockerException
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers.power_control import BalancerCheck
-from drkit_lab import docker_engine, routing_config, running_lab
+from drkit_lab import docker_engine, routing_config, running
 from drkit_lab.topology import ContainerRole
 
 
@@ -18,8 +18,8 @@ def read_lab_health_checks(name: str) -> tuple[BalancerCheck, ...]:
     """
     try:
         client = docker_engine.connect()
-        container = running_lab.require_lab(client, name).first(ContainerRole.BALANCER)
-        return to_health_checks(running_lab.read_balancer(client.containers.get(container.name)), container.member)
+        container = running.require_lab(client, name).first(ContainerRole.BALANCER)
+        return to_health_checks(running.read_balancer(client.containers.get(container.name)), container.member)
     except DockerException as error:
         raise PreflightFailed(f"cannot query the lab {name}: {error}", "drkit lab status") from error
 

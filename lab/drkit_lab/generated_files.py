@@ -18,10 +18,10 @@ from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT, BORG, generat
 from drkit_lab.topology import BOX_PORT, DATABASE_PORT, ContainerRole, LabContainer, LabDatastore, LabTopology
 from drkit_lab.workload.artifacts import SITES
 
-PASSPHRASE = "passphrase"
-TOKEN = "token"
-DATABASE_PASSWORD = "database-password"
-HCLOUD_TOKEN = "hcloud-token"
+PASSPHRASE = "passphrase"  # noqa: S105 - the name of a file
+TOKEN = "token"  # noqa: S105 - the name of a file
+DATABASE_PASSWORD = "database-password"  # noqa: S105 - the name of a file
+HCLOUD_TOKEN = "hcloud-token"  # noqa: S105 - the name of a file
 _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)
 NODE_KEY = "node-key"
 APPEND_KEY = "box-append-only"

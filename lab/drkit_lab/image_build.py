@@ -37,8 +37,8 @@ from drkit_lab.image_recipes import (
     ImageRecipe,
     read_recipe,
 )
-from drkit_lab.k3s import real_k3s, standin_build
-from drkit_lab.k3s.real_k3s import CustomK3s
+from drkit_lab.k3s import released, standin_build
+from drkit_lab.k3s.released import CustomK3s
 from drkit_lab.stand_in_policy import check_stand_in_allowed
 from drkit_lab.topology import LabSpec
 
@@ -233,9 +233,9 @@ def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, 
 
 def _ensure_released(engine: DockerClient, image: str, reporter: Reporter) -> str:
     machine = ensure_image(engine, read_recipe("node"), reporter)
-    write = partial(real_k3s.write_support_files, standin_build.UNITS)
+    write = partial(released.write_support_files, standin_build.UNITS)
     base = ensure_layer(
-        engine, ImageLayer("k3s-support", machine, real_k3s.files_digest(None, standin_build.UNITS), write), reporter
+        engine, ImageLayer("k3s-support", machine, released.files_digest(None, standin_build.UNITS), write), reporter
     )
     template = read_recipe("released-k3s-node", base)
     files = tuple(
@@ -300,27 +300,27 @@ def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) ->
 
 def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:
     def write_files(root: Path) -> None:
-        real_k3s.write_node_files(k3s, standin_build.UNITS, root)
+        released.write_node_files(k3s, standin_build.UNITS, root)
 
-    return ImageLayer("custom-k3s-node", base, real_k3s.files_digest(k3s, standin_build.UNITS), write_files)
+    return ImageLayer("custom-k3s-node", base, released.files_digest(k3s, standin_build.UNITS), write_files)
 
 
 def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:
     """Run ``k3s --version`` in the node image, without network access."""
     try:
         stdout = engine.containers.run(
-            tag, [f"/{real_k3s.BINARY}", "--version"], network_mode="none", remove=True, labels={f"{LABEL}.check": tag}
+            tag, [f"/{released.BINARY}", "--version"], network_mode="none", remove=True, labels={f"{LABEL}.check": tag}
         )
         output = stdout.decode(errors="replace")
     except (APIError, ContainerError) as error:
         output = str(error)
-    if real_k3s.parse_version_line(output) is None:
+    if released.parse_version_line(output) is None:
         engine.images.remove(tag, force=True)
         raise PreflightFailed(
             f"{k3s.binary} is not k3s, or is for another architecture; --version printed:\n{process.tail(output)}",
             "download k3s or k3s-arm64 from github.com/k3s-io/k3s/releases",
         )
-    if real_k3s.is_stand_in(output):
+    if released.is_stand_in(output):
         check_stand_in_allowed("k3s", f"{k3s.binary} is the stand-in")
 
 

@@ -18,10 +18,10 @@ from docker.models.containers import Container
 
 from drkit.backup import prepare_vaults
 from drkit.common import process, shutdown
-from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.state import exclusive_lock, write_durably
+from drkit.config.loader import load_config
 from drkit.vault.borg_command import vault_identity
 from drkit_lab import containers, docker_engine, generated_files, releases, routing_config
 from drkit_lab.containers import HOST_KEY, RUNNING, check_inotify
@@ -41,7 +41,7 @@ from drkit_lab.generated_files import (
 from drkit_lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.k3s import standin_build
-from drkit_lab.k3s.real_k3s import CustomK3s
+from drkit_lab.k3s.released import CustomK3s
 from drkit_lab.preloaded_image import ensure_preloaded
 from drkit_lab.stand_in_policy import check_stand_in_allowed
 from drkit_lab.topology import (

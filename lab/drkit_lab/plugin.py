@@ -6,14 +6,14 @@ import os
 import platform
 from collections.abc import Iterable
 
-from drkit.cluster.views.workload_views import WorkloadView
+from drkit.cluster.views.workloads import WorkloadView
 from drkit.common.progress import Reporter
+from drkit.providers.base import Provider
 from drkit.providers.plugins import ProviderPlugin
 from drkit.providers.power_control import BalancerCheck, PowerControl
-from drkit.providers.provider import Provider
 from drkit_lab import containers, docker_engine
 from drkit_lab.balancer_checks import read_lab_health_checks
-from drkit_lab.lab_provider import LabPower, LabProvider
+from drkit_lab.provider import LabPower, LabProvider
 from drkit_lab.topology import LAB_VARIABLE
 
 _CAVEAT = "these windows neither prove nor refute what is claimed of the reference cluster"

@@ -14,7 +14,7 @@ from docker import DockerClient
 from drkit.common import state
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.generated_files import HCLOUD_TOKEN, LabFiles, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.topology import LAB_VARIABLE, ContainerRole
@@ -42,7 +42,7 @@ def lose_servers(engine: DockerClient, name: str, reporter: Reporter) -> list[st
         for deletion in [server.delete() for server in servers]:
             deletion.wait_until_finished()
     # The API does not know the nodes that the provider "lab" has created since the shell started.
-    others = running_lab.list_restored_nodes(engine, running_lab.require_lab(engine, name))
+    others = running.list_restored_nodes(engine, running.require_lab(engine, name))
     for container in others.values():
         container.remove(force=True, v=True)
     return sorted({*(str(server.name) for server in servers), *others})
@@ -50,8 +50,8 @@ def lose_servers(engine: DockerClient, name: str, reporter: Reporter) -> list[st
 
 def find_workload_archive(engine: DockerClient, name: str, reporter: Reporter) -> Path | None:
     """Return the images for new nodes if the sample workload was deployed. Its DNS records outlive the nodes."""
-    lab = running_lab.require_lab(engine, name)
-    records = running_lab.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name)).records
+    lab = running.require_lab(engine, name)
+    records = running.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name)).records
     if not any(site.host(lab.zone) in records for site in artifacts.SITES):
         return None
     return artifacts.save_archive(sorted(prepare_images(engine, _find_files(engine, name), reporter)))
@@ -66,7 +66,7 @@ def _find_files(engine: DockerClient, name: str) -> LabFiles:
 @contextmanager
 def _serving(engine: DockerClient, name: str, reporter: Reporter, images: Path | None) -> Iterator[Mapping[str, str]]:
     """Yield the variables that lead to the lab's API. There is only one, because it keeps its state in memory."""
-    running_lab.require_lab(engine, name)
+    running.require_lab(engine, name)
     if os.environ.get(LAB_VARIABLE) == name and _ENDPOINT_VARIABLE in os.environ:
         yield os.environ
         return

@@ -26,11 +26,11 @@ from typing import Any
 from docker import DockerClient
 
 from drkit.common import process, state
-from drkit.common.config.loader import edit_config
 from drkit.common.errors import DrkitError, RestoreFailed
 from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, poll, wait_for
-from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS
+from drkit.config.loader import edit_config
+from drkit.sources.postgres.wal.archiver import BATCH_SECONDS
 from drkit_lab import containers, lifecycle, packages, routing_config
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, LabFiles, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.config.volume_section import volume_repositories_url
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.waiting import poll
+from drkit.config.volume_section import volume_repositories_url
 from drkit.vault.borg import find_borg
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.ports import free_port

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.sections import VaultSsh
+from drkit.config.sections import VaultSsh
+from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
-from drkit.vault.vault import Vault
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.vault.memory_vault import MemoryVault
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from drkit.common.errors import FaultFailed
-from drkit.drill.faults.fault import Fault
+from drkit.drill.faults.base import Fault
 from tests.support.waiting import until
 
 FaultFactory = Callable[[], Fault]

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.process import DeadlineExceeded
@@ -238,7 +238,7 @@ def ssh_node_script(address: str, user: str, key: str, known_hosts: str, port: i
     """Return Python source that creates ``node`` over SSH in a child process."""
     return (
         "import time; from pathlib import Path; from drkit.cluster.nodes.ssh import SshNode;"
-        "from drkit.common.config.sections import SshConfig;"
+        "from drkit.config.sections import SshConfig;"
         f"node = SshNode('server-1', {address!r}, SshConfig(user={user!r}, key=Path({key!r}),"
         f" known_hosts=Path({known_hosts!r}), port={port}))"
     )

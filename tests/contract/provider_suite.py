@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import PreflightFailed
-from drkit.providers.provider import DesiredResources, DnsRecordSet, Provider
+from drkit.providers.base import DesiredResources, DnsRecordSet, Provider
 from drkit.providers.resource_planner import for_rehearsal
 
 

@@ -15,25 +15,25 @@ from typing import Any, Self
 import pytest
 
 from drkit.backup.descriptor_budget import MAX_DETAILS_BYTES
-from drkit.backup.inspect_points import show_point
 from drkit.backup.transfer_sources import start_transfers
-from drkit.backup.verify_run import VerifyReport, VerifyRequest, verify
+from drkit.browse.inspect_points import show_point
 from drkit.cli.restore_options import parse_taken
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.config.command_section import VerifyConfig
 from drkit.common.errors import ConfigurationError, LossNotAccepted, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import PlainReporter
 from drkit.common.watchdog import current_watchdog, is_watched
-from drkit.restore.restore_report import PlanPreview
+from drkit.config.command_section import VerifyConfig
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_kind import VerifyCall
+from drkit.restore.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
 from drkit.service.read_status import read_status
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
-from drkit.steps.source import Source
-from drkit.steps.source_kind import VerifyCall
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.verify.run import VerifyReport, VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import KIND_NAMES, NEIGHBOR, EveryKind, every_kind
 from tests.support.stages import not_applicable

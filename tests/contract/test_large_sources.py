@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.verify_run import VerifyRequest, verify
-from drkit.common.config.sections import LIVE_TARGET
 from drkit.common.progress import PlainReporter
+from drkit.config.sections import LIVE_TARGET
 from drkit.restore import live_changes
 from drkit.restore.extract_files import extract
 from drkit.restore.run import restore
@@ -20,6 +19,7 @@ from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.target.admin_api import AdminApi
 from drkit.vault.site import open_site
+from drkit.verify.run import VerifyRequest, verify
 from drkit_lab.postgres import LabPostgres
 from tests.support.every_kind import EveryKind, every_kind
 from tests.support.kube.api_server import DEPLOYMENTS, NAMESPACES

@@ -17,24 +17,24 @@ import pyrage
 import pytest
 from typer.testing import CliRunner, Result
 
-from drkit.backup.escrow.bundle import read_identity
-from drkit.backup.escrow.open_bundle import decrypt_bundle
 from drkit.cli.main import app
+from drkit.cluster.host_keys import trusted_host_keys
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common import process
-from drkit.common.config.loader import edit_config, load_config, update_config
-from drkit.common.host_keys import trusted_host_keys
-from drkit.providers.provider import ProvisionedServer
+from drkit.config.loader import edit_config, load_config, update_config
+from drkit.escrow.bundle import read_identity
+from drkit.escrow.open_bundle import decrypt_bundle
+from drkit.providers.base import ProvisionedServer
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.provision import CreateNetwork
-from drkit.restore.restore_report import build_report
+from drkit.restore.report import build_report
 from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.setup.adoption.switch_config import revert_config, switch_config
 from drkit.sources.k3s.restore.stale_objects import build_restore_record
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import AttemptEntry, CopiesEntry, RestoreHistory, StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.step_results import GivenUp, StepResult
+from drkit.steps.results import GivenUp, StepResult
 from drkit.target.machines import CreatedServer, NewNode
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.generated_files import SERVER_TYPE
@@ -220,7 +220,7 @@ def test_interrupted_adoption_is_completed_by_the_next(machine: Machine, fault: 
     machine.use_directory_node()
     machine.finish_restore()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("drkit.backup.backup_run.create_point", fail)
+        patch.setattr("drkit.backup.run.create_point", fail)
         patch.setattr(process, "stop_all", lambda: None)  # the servers are children of this process too
         report = json.loads(drkit("restore", "--to", "new", "--json").stdout)
     assert report["verified"]

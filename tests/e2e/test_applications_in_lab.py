@@ -9,7 +9,7 @@ import pytest
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import running_lab
+from drkit_lab import running
 from drkit_lab.workload.artifacts import copy_to_nodes, ensure_images, save_archive
 from tests.support.applications import APPLICATIONS
 from tests.support.applications.in_lab import CLAIM, build_image, deploy, deploy_postgres, wait_for_endpoint
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 
 
 def test_all_applications_work_after_a_rebuild(own_lab: Lab, docker_engine: DockerClient, site: Site) -> None:
-    topology = running_lab.require_lab(docker_engine, own_lab["name"])
+    topology = running.require_lab(docker_engine, own_lab["name"])
     (node,) = topology.nodes
 
     images = {application: build_image(docker_engine, application) for application in APPLICATIONS}

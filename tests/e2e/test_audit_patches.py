@@ -16,13 +16,13 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from drkit.audit.audit_report import format_fix
-from drkit.audit.rules.rule import AuditFinding
+from drkit.audit.report import format_fix
+from drkit.audit.rules.base import AuditFinding
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
 from drkit.cluster.kube.api import Object, Resource, list_if_served
 from drkit.cluster.kube.object_diff import REMOVED, diff_objects
-from drkit.cluster.views.cluster_view import ALL_VIEWS
-from drkit.common.config.patch_section import ObjectPatch
+from drkit.cluster.views.cluster import ALL_VIEWS
+from drkit.config.patch_section import ObjectPatch
 from drkit_lab import cnpg
 from drkit_lab.releases import MANIFEST_VARIABLE
 from tests.support.audit.cluster_changes import Case, deployment

@@ -22,9 +22,9 @@ import pytest
 import yaml
 from docker import DockerClient
 
-from drkit.common.config.loader import edit_config
-from drkit.common.config.references import KeyPath
 from drkit.common.errors import NOT_SAFE
+from drkit.config.loader import edit_config
+from drkit.config.references import KeyPath
 from drkit.drill.scenario_files import bundled_dir
 from drkit.vault.points.archive_names import parse_archive_name
 from drkit_lab.image_build import concurrently

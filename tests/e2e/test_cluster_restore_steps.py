@@ -21,10 +21,10 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
+from drkit.config.patch_section import ObjectPatch
 from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
-from drkit.sources.objects.restore.object_steps import ApplyManifests, VerifyObjects, reapply_patches
+from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects, reapply_patches
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.target.admin_api import AdminApi, ApiHost
 from drkit.vault.points.descriptor import OK, SourceEntry
@@ -171,7 +171,7 @@ def test_database_clients_stay_suspended_until_released(exported: Exported, new_
 def test_missing_object_is_named_and_changed_object_warns(
     exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._COMPLETE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.steps._COMPLETE_SECONDS", 0.0)
     with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
@@ -206,7 +206,7 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
     with plane() as old:
         old.make(operator())
         exported = old.export()
-    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 2.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.steps._OPERATORS_SECONDS", 2.0)
     with step_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
@@ -214,7 +214,7 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
         (warning,) = runner.texts("warning")
         assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
         assert warning.endswith(", after 2 s of waiting")
-        monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 60.0)
+        monkeypatch.setattr("drkit.sources.objects.restore.steps._OPERATORS_SECONDS", 60.0)
         # Without nodes, a Deployment only becomes ready by scaling to zero.
         scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
         scaled.start()

@@ -25,7 +25,7 @@ from drkit.web.known_requests import KNOWN_REQUESTS
 from drkit.web.server.console_app import create_app
 from drkit.web.server.login import issue_token
 from drkit.web.server.routes import routes
-from drkit.web.server.server_settings import ServerSettings
+from drkit.web.server.settings import ServerSettings
 from tests.support.audit.reference_cluster import reference
 from tests.support.console import HOSTILE, Console, chromium, running_console, settle, write_drills
 from tests.support.html_checks import browser_needed

@@ -10,10 +10,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from drkit.backup.escrow.export_bundle import keep_bundle
 from drkit.common import state
-from drkit.common.config.pod_config import COMPONENT_VARIABLE
 from drkit.common.errors import ClusterBusy
+from drkit.config.in_pod import COMPONENT_VARIABLE
+from drkit.escrow.export_bundle import keep_bundle
 from drkit.service.schedule.job_records import lock_name
 from tests.support.chart import REQUIRED, Installation
 from tests.support.s3_servers import S3Server, seaweedfs

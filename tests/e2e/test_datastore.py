@@ -21,9 +21,9 @@ from drkit.cluster.nodes.datastore_type import ServerInspection, inspect_server
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.sources.k3s.datastore import datastore_source as datastore
-from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
-from drkit.sources.k3s.datastore.external_datastores import snapshot_external_etcd
+from drkit.sources.k3s.datastore import source as datastore
+from drkit.sources.k3s.datastore.external import snapshot_external_etcd
+from drkit.sources.k3s.datastore.source import DatastoreSource
 from drkit_lab.containers import is_listening
 from drkit_lab.storage_box_server import generate_ssh_key
 from tests.contract.node_suite import NodeSuite, ssh_node_script

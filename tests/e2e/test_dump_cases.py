@@ -11,12 +11,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from drkit.cluster.sql.sql_session import StatementFailed, try_statement
+from drkit.cluster.sql.session import StatementFailed, try_statement
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.sources.k3s.restore.restore_datastore import _load as load_datastore
+from drkit.sources.k3s.restore.datastore import _load as load_datastore
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
-from drkit.sources.postgres.restore import load_and_verify, restore_roles
+from drkit.sources.postgres.restore import load_and_verify, roles
 from drkit.sources.postgres.restore.single_table import restore_table
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit.sources.postgres.restore.target_database import database_session
@@ -124,7 +124,7 @@ def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: 
     access = new_server.access(user="shop")
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
-    assert restore_roles.create_roles(backup.target(access).destination, script, None, refused.append) == []
+    assert roles.create_roles(backup.target(access).destination, script, None, refused.append) == []
     assert [item.retry.partition(" --")[0] for item in refused] == [
         "CREATE ROLE clerk;",
         "ALTER ROLE clerk PASSWORD <hidden>;",

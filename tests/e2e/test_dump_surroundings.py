@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
 from drkit.common.findings import Finding
-from drkit.sources.postgres import postgres_checks
+from drkit.config.loader import load_config
+from drkit.sources.postgres import checks
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
@@ -258,7 +258,7 @@ def test_check_warns_of_missing_client_programs(
     site: Site, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.write({"shop": database()})
-    (check,) = postgres_checks.database_checks(load_config(site.config))
+    (check,) = checks.database_checks(load_config(site.config))
     assert "missing" not in str(check.action())
     newer = site.path / "bin/pg_dump"
     newer.parent.mkdir()
@@ -277,8 +277,8 @@ def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
 ) -> None:
     site.write({"shop": database()})
     config = load_config(site.config)
-    assert postgres_checks.with_scratch_warning(config, "", [postgres.major]).severity == "ok"
-    note = postgres_checks.with_scratch_warning(config, "", [postgres.major, 99])
+    assert checks.with_scratch_warning(config, "", [postgres.major]).severity == "ok"
+    note = checks.with_scratch_warning(config, "", [postgres.major, 99])
     assert note.severity == "warning"
     assert "postgresql-99" in note.hint
     assert "docker pull postgres:99" in note.hint

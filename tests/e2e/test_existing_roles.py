@@ -12,7 +12,7 @@ from drkit.common.errors import SourceFailed
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.restore.restore_roles import create_roles
+from drkit.sources.postgres.restore.roles import create_roles
 from tests.e2e.test_pod_restore import FixedDestination
 from tests.support.postgres.dump_routes import NAME, CaseServer, back_up, start_server
 

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from botocore.exceptions import ClientError
 
-from drkit.backup.copy_run import CopyRequest, copy_backups
 from drkit.backup.create_point import create_point
-from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
+from drkit.copy.run import CopyRequest, copy_backups
+from drkit.interfaces.source import Source
 from drkit.sources.kinds import KINDS
-from drkit.sources.postgres.wal import wal_archiver
-from drkit.steps.source import Source
+from drkit.sources.postgres.wal import archiver
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
+from drkit.verify.run import VerifyRequest, verify
 from tests.support.copied_site import add_copy
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.s3_servers import S3Bucket, S3Server, seaweedfs
@@ -88,8 +88,8 @@ def test_an_expired_base_backup_is_no_damage_if_a_newer_one_is_complete(
     add_copy(shop.site, bucket, wal=True)
     shop.site.run("backup")
     site = open_site(shop.site.config)
-    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
-    wal_archiver.back_up_stream(replace(shop.archive, vaults=site.vaults), shop.stream)
+    monkeypatch.setattr(archiver, "BASE_INTERVAL", timedelta())
+    archiver.back_up_stream(replace(shop.archive, vaults=site.vaults), shop.stream)
     copy_for_seconds(site)
     old, new = sorted({item["Key"].partition(".000")[0] for item in bucket.versions(".base-")})
 

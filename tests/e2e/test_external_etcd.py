@@ -16,7 +16,7 @@ import pytest
 from docker import DockerClient
 from ruamel.yaml import YAML
 
-from drkit.common.config.loader import load_config, update_config
+from drkit.config.loader import load_config, update_config
 from drkit.drill.scenario_files import bundled_dir
 from drkit_lab import containers
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, ContainerFile, LabFiles

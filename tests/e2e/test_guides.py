@@ -19,7 +19,7 @@ from docker import DockerClient
 from bench.failover import shorten_scenario
 from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
-from drkit_lab import running_lab
+from drkit_lab import running
 from drkit_lab.generated_files import HCLOUD_TOKEN
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.image_recipes import POSTGRES, read_recipe
@@ -285,7 +285,7 @@ def test_restore(
     name = f"{lab_user.prefix}-lost"
     lab = lab_user.run("up", "--servers", "1", "--agents", "1", "--workload", "--json", name=name).json()
     files = Path(lab["config"]).parent
-    topology = running_lab.require_lab(docker_engine, name)
+    topology = running.require_lab(docker_engine, name)
     token = (files / HCLOUD_TOKEN).read_text().strip()
     images = workload_images(docker_engine, lab)
     monkeypatch.setenv("XDG_STATE_HOME", lab_user.env()["XDG_STATE_HOME"])

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.loader import update_config
+from drkit.config.loader import update_config
 from drkit_lab.postgres import LabPostgres
 from tests.support.hints import follow_hint
 from tests.support.http_sink import sink

@@ -14,11 +14,12 @@ from typer.testing import CliRunner
 
 from drkit.cli.init_dialog import InitRequest
 from drkit.cli.main import app
-from drkit.common.config import secrets
-from drkit.common.config.loader import find_config, load_config, update_config
+from drkit.common.config_location import find_config
+from drkit.config import secrets
+from drkit.config.loader import load_config, update_config
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.setup.complete_config import add_sources
 from drkit.sources.kinds import discover_sources
-from drkit.steps.source_discovery import start_discovery
 from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.hetzner.test_api_rules import find_resource

@@ -16,7 +16,7 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
 from drkit.vault.borg import default_encryption
 from drkit.vault.points.signing import existing_signer, load_verifier
 from drkit_lab.postgres import LabPostgres

@@ -11,13 +11,13 @@ from docker import DockerClient
 
 from drkit.drill import inject_faults
 from drkit.drill.faults import revert_watchdog
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import ProviderRevert
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.containers import RUNNING
-from drkit_lab.lab_provider import LabPower
+from drkit_lab.provider import LabPower
 from drkit_lab.topology import ContainerRole, LabTopology
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
 from tests.support.lab.lab_commands import LabUser
@@ -46,7 +46,7 @@ def private_lab(lab_user: LabUser) -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return running_lab.require_lab(docker_engine, private_lab["name"])
+    return running.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ class TestPowerOff(LabFaultSuite):
         """Detect the fault through the Docker engine."""
 
         def is_off() -> bool:
-            container = running_lab.find_member(docker_engine, topology, TARGET_NODE)
+            container = running.find_member(docker_engine, topology, TARGET_NODE)
             return container is not None and container.status != RUNNING
 
         return is_off
@@ -113,7 +113,7 @@ class TestDetach(LabFaultSuite):
     def has_effect(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault in HAProxy's configuration."""
         balancer = docker_engine.containers.get(topology.first(ContainerRole.BALANCER).name)
-        return lambda: TARGET_NODE not in running_lab.read_balancer(balancer).targets
+        return lambda: TARGET_NODE not in running.read_balancer(balancer).targets
 
     def test_health_checks_resume_after_the_revert(self, make_fault: FaultFactory, power: LabPower) -> None:
         fault = make_fault()

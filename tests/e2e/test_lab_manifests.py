@@ -20,7 +20,7 @@ from drkit.sources.objects import apply_order
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.export import manifest_path
 from drkit.sources.objects.restore.apply import apply
-from drkit.sources.objects.restore.object_selection import spool_objects
+from drkit.sources.objects.restore.selection import spool_objects
 from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported, export
 from tests.support.lab.lab_commands import kubectl

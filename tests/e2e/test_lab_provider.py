@@ -11,20 +11,20 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
+from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig, Target
-from drkit.common.host_keys import write_known_hosts
+from drkit.config.sections import SshConfig, Target
 from drkit.providers import first_boot, naming
+from drkit.providers.base import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedServer
 from drkit.providers.hetzner.cloud_api import require_resource
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.hetzner.servers import public_addresses
-from drkit.providers.provider import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedServer
 from drkit.providers.resource_planner import plan_resources
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
-from drkit_lab.lab_provider import LabProvider
+from drkit_lab.provider import LabProvider
 from drkit_lab.topology import ContainerRole, LabTopology
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE, RecordingReporter
@@ -50,7 +50,7 @@ def private_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict
 
 @pytest.fixture
 def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return running_lab.require_lab(docker_engine, private_lab["name"])
+    return running.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
@@ -58,8 +58,8 @@ def site(private_lab: dict[str, Any], topology: LabTopology, docker_engine: Dock
     """Add a DNS record as ``lab up --workload`` does, and return its name."""
     hostname = f"shop.{private_lab['dns']['zone']}"
     dns = docker_engine.containers.get(topology.first(ContainerRole.DNS).name)
-    now = running_lab.read_dns(dns)
-    running_lab.update_dns(dns, type(now)({**now.records, hostname: [private_lab["load_balancer"]["address"]]}))
+    now = running.read_dns(dns)
+    running.update_dns(dns, type(now)({**now.records, hostname: [private_lab["load_balancer"]["address"]]}))
     until(lambda: resolve_name(private_lab, hostname) == private_lab["load_balancer"]["address"])
     return hostname
 
@@ -119,8 +119,8 @@ class TestLab(ProviderSuite):
         lab_provider.destroy(RESTORE)
         for node in topology.nodes:
             container = docker_engine.containers.get(node.name)
-            running_lab.power_on(container)
-            running_lab.wait_for_ssh(container, running_lab.container_address(container, topology))
+            running.power_on(container)
+            running.wait_for_ssh(container, running.container_address(container, topology))
 
     @pytest.fixture
     def desired(self, private_lab: dict[str, Any]) -> DesiredResources:
@@ -152,19 +152,19 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
     provider = LabProvider(docker_engine, private_lab["name"], RecordingReporter())
     desired = desired_resources(private_lab, lab_target(servers=[], agents=["agent-1"]), replace=True)
     before = lab_inventory(docker_engine, topology)
-    old = running_lab.find_member(docker_engine, topology, "agent-1")
+    old = running.find_member(docker_engine, topology, "agent-1")
     assert old is not None
     try:
         server = provider.ensure_server(desired, "agent-1")
         assert server == provider.ensure_server(desired, "agent-1")
-        assert server.address != running_lab.container_address(old, topology)
+        assert server.address != running.container_address(old, topology)
         old.reload()
         assert old.status == "exited"
         assert str(old.name).endswith(naming.retired_name("agent-1", RESTORE))
     finally:
         provider.destroy(RESTORE)
     old.reload()
-    running_lab.power_on(old)
+    running.power_on(old)
     assert lab_inventory(docker_engine, topology) == before
 
 

@@ -14,9 +14,9 @@ import pytest
 from docker import DockerClient
 from docker.models.containers import Container
 
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
 from drkit.providers import factory, naming
-from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab import containers, docker_engine, running
 from drkit_lab.generated_files import SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
@@ -119,10 +119,10 @@ def owner(lab_user: LabUser, docker_engine: DockerClient, tmp_path: Path) -> Ite
     """Yield an owner whose lab is served as a Hetzner project."""
     name = f"{lab_user.prefix}-machines"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
-    topology = running_lab.require_lab(docker_engine, name)
+    topology = running.require_lab(docker_engine, name)
     dns = docker_engine.containers.get(topology.first(ContainerRole.DNS).name)
-    now = running_lab.read_dns(dns)
-    running_lab.update_dns(dns, type(now)({**now.records, f"shop.{topology.zone}": ["192.0.2.7"]}))
+    now = running.read_dns(dns)
+    running.update_dns(dns, type(now)({**now.records, f"shop.{topology.zone}": ["192.0.2.7"]}))
     with serve_lab_api(docker_engine, name, TOKEN, RecordingReporter()) as api:
         user = Owner(tmp_path, lab, topology, docker_engine, api)
         user.configure()
@@ -156,7 +156,7 @@ def test_restore_killed_in_every_action_creates_each_server_once(owner: Owner, m
     factory.create_provider(load_config(owner.config), TARGET, RecordingReporter()).destroy(restore)
     owner.api.project.close()
     for container in old:
-        running_lab.power_on(container)
+        running.power_on(container)
     assert lab_inventory(owner.engine, owner.topology) == before
     assert resolve_name(owner.lab, owner.hostname) == "192.0.2.7"
 
@@ -174,7 +174,7 @@ def test_server_that_never_boots_is_named_and_resume_waits_again(owner: Owner) -
     assert status != 0
     assert f"{BOOT_SECONDS} s waiting for the server to boot: {name} exists, but SSH login did not succeed" in output
     assert owner.has_reached("server agent-1", "done")
-    running_lab.power_on(dead)
+    running.power_on(dead)
     status, output = owner.finish()
     assert status == 0, output
     assert_provisioned(owner)
@@ -195,7 +195,7 @@ def assert_provisioned(owner: Owner) -> None:
     assert all("drkit-bootstrap-key" not in server["labels"] for server in servers)
     states = containers.container_states(owner.engine, owner.topology.spec.name)
     assert sum(suffix in name for name in states) == 2
-    agent = running_lab.find_member(owner.engine, owner.topology, f"agent-1{suffix}")
+    agent = running.find_member(owner.engine, owner.topology, f"agent-1{suffix}")
     assert agent is not None
     status, mark = docker_engine.exec_in(agent, "cat", "/etc/drkit/restore.json")
     assert (status, restore in mark) == (0, True)

@@ -16,13 +16,14 @@ from docker import DockerClient
 
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
-from drkit_lab import image_recipes, lifecycle, packages, releases, running_lab
+from drkit_lab import image_recipes, lifecycle, packages, releases
+from drkit_lab import running as running_lab
 from drkit_lab.generated_files import locate_lab_files
 from drkit_lab.image_build import ensure_base, ensure_image, ensure_lab_node, ensure_layer
 from drkit_lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
 from drkit_lab.k3s import standin_build
-from drkit_lab.lab_status import collect_status
 from drkit_lab.stand_in_policy import REAL_VARIABLE
+from drkit_lab.status import collect_status
 from drkit_lab.topology import LabSpec
 from drkit_lab.workload import artifacts
 from tests.support.lab.image_mirror import Mirror, serving

@@ -9,7 +9,7 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from drkit.common.config.loader import update_config
+from drkit.config.loader import update_config
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import request_document
 from tests.support.runbooks import pages

@@ -19,7 +19,7 @@ from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.objects.restore import handover_steps
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
-from drkit.sources.objects.restore.object_steps import ApplyManifests, VerifyObjects
+from drkit.sources.objects.restore.steps import ApplyManifests, VerifyObjects
 from drkit.sources.objects.restore.suspend_workloads import suspend_patch
 from drkit.sources.postgres.restore import cnpg_handover
 from drkit.sources.postgres.restore.cnpg_clone import cloning_replacement

@@ -12,7 +12,7 @@ import pyrage
 import pytest
 
 from bench.failover import shorten_scenario
-from drkit.common.config.loader import load_config, update_config
+from drkit.config.loader import load_config, update_config
 from drkit.drill.scenario_files import load_suite
 from tests.support.http_sink import sink
 from tests.support.lab.cluster_queries import cluster_status, list_objects, psql

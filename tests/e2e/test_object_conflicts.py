@@ -10,7 +10,7 @@ import pytest
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.errors import RestoreFailed
 from drkit.sources.objects.restore.apply import ApplySummary, apply
-from drkit.sources.objects.restore.object_selection import spool_objects
+from drkit.sources.objects.restore.selection import spool_objects
 from tests.support.lab.planes import Plane, plane
 
 # Building the control plane needs the same tools as the lab.

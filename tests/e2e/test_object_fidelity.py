@@ -16,8 +16,8 @@ from drkit.cluster.kube import fields, restorable
 from drkit.cluster.kube.api import Object
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.restore.apply import ObjectsRefused, apply
-from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
-from drkit.sources.objects.restore.object_verification import verify_objects
+from drkit.sources.objects.restore.selection import parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.verification import verify_objects
 from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until

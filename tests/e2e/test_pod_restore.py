@@ -9,11 +9,11 @@ from typing import Any, Self
 
 import pytest
 
-from drkit.cluster.sql.sql_session import quote_identifier
+from drkit.cluster.sql.session import quote_identifier
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
-from drkit.sources.postgres.restore import load_and_verify, restore_roles, staging_database, target_database
+from drkit.sources.postgres.restore import load_and_verify, roles, staging_database, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
@@ -121,7 +121,7 @@ def test_staged_and_in_place_restores_reproduce_the_database(
     for target_name in (unusual_name, database()):
         restore = prepare_restore(local_pod, complex_database, target_name)
         target_database.check_database(restore.target_database, must_be_empty=True)
-        assert restore_roles.missing_roles(restore.target_database.destination, restore.entry.details["roles"]) == set()
+        assert roles.missing_roles(restore.target_database.destination, restore.entry.details["roles"]) == set()
         assert load_and_verify.create_database(restore.target_database).warnings == []
         restore.load()
         load_and_verify.analyze_database(restore.target_database)
@@ -261,8 +261,8 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(local_pod: L
     )
     restore.sql("postgres", f"create role {existing_role} nologin")
     try:
-        assert restore_roles.create_roles(restore.target_database.destination, script, None) == [names[0]]
-        assert restore_roles.create_roles(restore.target_database.destination, script, None) == []
+        assert roles.create_roles(restore.target_database.destination, script, None) == [names[0]]
+        assert roles.create_roles(restore.target_database.destination, script, None) == []
         stored = "select rolpassword from pg_authid where rolname = 'pod role ''ä'' \"x\"'"
         assert restore.sql("postgres", stored) == VERIFIER
         assert restore.sql("postgres", "select rolcanlogin from pg_roles where rolname = 'pod_there'") is False

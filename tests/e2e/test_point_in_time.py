@@ -13,23 +13,25 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
-from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.common.clock import format_timestamp
-from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, SourceFailed, Stalled, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.config.loader import load_config
+from drkit.escrow.collect_keys import collect_key_material
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.wal import wal_archiver, wal_maintenance, wal_spool
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
-from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_spool import WalSpool
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.sources.postgres.wal import archiver as wal_archiver
+from drkit.sources.postgres.wal import maintenance
+from drkit.sources.postgres.wal import spool as wal_spool
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now, back_up_stream
+from drkit.sources.postgres.wal.recovery import recover
+from drkit.sources.postgres.wal.spool import WalSpool
+from drkit.sources.postgres.wal.windows import (
     recovery_windows,
 )
-from drkit.steps.source_discovery import start_discovery
 from drkit.vault.borg import open_vaults
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.site import finish
@@ -275,16 +277,16 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
             times.append(shop.write(note, switch=note == "b"))
             until(running.store_batch)
     assert len(shop.records()) < before + 5
-    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], update_state=True).values())
+    assert not any(maintenance.plan_pruning(shop.archive, times[-1], update_state=True).values())
     later = times[-1] + timedelta(days=400)
-    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, update_state=True).items():
+    for vault, names in maintenance.plan_pruning(shop.archive, later, update_state=True).items():
         shop.archive.vaults[vault].delete(names)
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
     assert len(shop.archive.vaults["databases"].archives()) == 1
     assert not shop.archive.audit(later).damage
     assert shop.recovered(times[2]) == ["a", "b", "c"]
-    assert "behind" in wal_maintenance.continuous_status(shop.archive, later)[0].problem
+    assert "behind" in maintenance.continuous_status(shop.archive, later)[0].problem
 
 
 def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
@@ -299,7 +301,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     comment = vault.comments([last.name])[last.name]
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
-        wal_maintenance.plan_pruning(shop.archive, now, update_state=True)
+        maintenance.plan_pruning(shop.archive, now, update_state=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
     comments = {

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from drkit.common.errors import PreflightFailed, SourceFailed
-from drkit.common.sandbox.sandbox_supervisor import LANDLOCK
+from drkit.common.sandbox.supervisor import LANDLOCK
 from drkit.common.values import Ref
 from drkit.sources.commands.presets import preset_for_image
 from drkit.steps.request import RestoreMode

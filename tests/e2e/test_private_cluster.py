@@ -10,8 +10,8 @@ import pytest
 
 from drkit.cluster.kube import connect
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import KubeUnreachable
+from drkit.config.sections import SshConfig
 from tests.support.site import PASSPHRASE, Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]

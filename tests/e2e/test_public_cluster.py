@@ -19,9 +19,9 @@ from hcloud.images import Image
 from hcloud.server_types import ServerType
 
 from drkit.cluster.nodes.local_firewall import IPV6_UNIT
-from drkit.common.config.health_section import HealthUrl
+from drkit.config.health_section import HealthUrl
 from drkit.restore.old_cluster import check_health_url
-from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab import containers, docker_engine, running
 from drkit_lab.generated_files import IMAGE, RESOLV_CONF, SERVER_TYPE, ContainerFile
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
@@ -194,7 +194,7 @@ def _scale_up(public: PublicCluster, restored: RestoredCluster) -> None:
     for action in (created.action, *created.next_actions):
         action.wait_until_finished(max_retries=6000)
     node = find_container(public.cluster, SCALED_UP)
-    running_lab.wait_for_ssh(node, node_address(public.cluster, SCALED_UP))
+    running.wait_for_ssh(node, node_address(public.cluster, SCALED_UP))
     status, output = docker_engine.exec_in(node, "sh", "-ec", script)
     assert status == 0, output
     until(lambda: SCALED_UP in restored.ready_nodes(), 180, 1)

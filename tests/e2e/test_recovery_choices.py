@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.accept_loss import accept_losses
+from drkit.accept.loss import accept_losses
 from drkit.common.clock import SystemClock
-from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.config.sections import CnpgDatabase
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.scratch.server import ScratchSeed
-from drkit.sources.postgres.wal import replication, wal_streams
-from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
-from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_streams import configured_streams
-from drkit.sources.postgres.wal.wal_verification import verify_time
+from drkit.sources.postgres.wal import replication, streams
+from drkit.sources.postgres.wal.maintenance import ContinuousWal
+from drkit.sources.postgres.wal.recovery import recover
+from drkit.sources.postgres.wal.streams import configured_streams
+from drkit.sources.postgres.wal.verification import verify_time
 from drkit.steps.request import RestoreRequest
 from tests.support.postgres.server_history import OLD_PRIMARY, ServerHistory, offered_times, open_history, shop_files
 from tests.support.waiting import until
@@ -206,7 +206,7 @@ def test_a_cluster_has_the_databases_of_its_time(history: ServerHistory, monkeyp
     """The server takes the place of a CloudNativePG pod."""
     with configured_streams(history.site.config)[0].connect() as primary:
         cluster = replace(primary, sources=lambda: {"database/space/main": ""})
-    monkeypatch.setattr(wal_streams, "cnpg_primary", lambda *_: nullcontext(cluster))
+    monkeypatch.setattr(streams, "cnpg_primary", lambda *_: nullcontext(cluster))
     history.kill_archiver()
     entries = [CnpgDatabase(cnpg="space/main", continuous=True)]
     history.archive = replace(history.archive, config=history.site.config.model_copy(update={"databases": entries}))

@@ -14,11 +14,11 @@ import pytest
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
+from drkit.sources.postgres.wal import archiver, maintenance, replication
+from drkit.sources.postgres.wal.archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.drop_slots import drop_slots
 from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
-from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
-from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
+from drkit.sources.postgres.wal.streams import WalStream, free_wal_bytes
 from drkit.vault.borg import open_vaults
 from drkit_lab.ports import free_port
 from tests.support.kube.fake_pod import LocalPod
@@ -150,7 +150,7 @@ def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     back_up_stream(shop.archive, shop.stream)
     with closing(WalArchiver(shop.archive, shop.stream)) as running, monkeypatch.context() as patch:
         shop.sql("create unlogged table growth as select repeat('x', 1000) from generate_series(1, 30000)")
-        patch.setattr(wal_archiver, "_MIN_FREE_BYTES", 2**60 if spool_is_full else 0)
+        patch.setattr(archiver, "_MIN_FREE_BYTES", 2**60 if spool_is_full else 0)
         with pytest.raises(SlotDropped, match="are free for WAL"):
             running.store_batch()
     assert shop.sql(_SLOTS) == 0
@@ -159,7 +159,7 @@ def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     shop.sql("drop table growth", "checkpoint")
     assert back_up_stream(shop.archive, shop.stream)[1] is not None
     assert shop.recovered() == ["a", "b", "c"]
-    assert wal_maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
+    assert maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
 
 
 def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:

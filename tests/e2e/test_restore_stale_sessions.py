@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed
+from drkit.cluster.sql.session import ManagedSession, StatementFailed
 from drkit.common.errors import TargetNotEmpty
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase

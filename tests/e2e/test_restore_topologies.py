@@ -10,7 +10,7 @@ from docker import DockerClient
 from hcloud.load_balancers import BoundLoadBalancer, LoadBalancerTarget, LoadBalancerTargetLabelSelector
 from ruamel.yaml import YAML
 
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.generated_files import ContainerFile
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
@@ -34,14 +34,14 @@ TOKEN = "a-token-for-tests"
 
 
 def node_address(cluster: SmallCluster, name: str) -> str:
-    return running_lab.container_address(find_container(cluster, name), cluster.topology)
+    return running.container_address(find_container(cluster, name), cluster.topology)
 
 
 def connect_restored(cluster: SmallCluster, name: str) -> RestoredCluster:
     """Connect through the server whose name starts with ``name``, reading the host key from its container."""
     address = node_address(cluster, name)
     hosts = cluster.site.path / "believed_hosts"
-    hosts.write_text(f"{address} {running_lab.wait_for_ssh(find_container(cluster, name), address)}\n")
+    hosts.write_text(f"{address} {running.wait_for_ssh(find_container(cluster, name), address)}\n")
     return RestoredCluster(cluster, address, str(hosts))
 
 
@@ -62,7 +62,7 @@ def test_sqlite_cluster_is_restored_with_the_lab_provider(
         assert not cluster.node_names & restored.ready_nodes()
         assert restored.shell("ls", "/var/lib/rancher/k3s/server/db/state.db").status == 0
         dns = docker_engine.containers.get(cluster.topology.first(ContainerRole.DNS).name)
-        assert running_lab.read_dns(dns).records[name] == [cluster.lab["load_balancer"]["address"]]
+        assert running.read_dns(dns).records[name] == [cluster.lab["load_balancer"]["address"]]
 
 
 def test_servers_sharing_a_postgresql_datastore_are_restored_once_it_is_empty(
@@ -165,7 +165,7 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
                 "server",
                 "agent-1",
             )
-            backends = running_lab.read_balancer(
+            backends = running.read_balancer(
                 docker_engine.containers.get(cluster.topology.first(ContainerRole.BALANCER).name)
             ).targets
             assert list(backends.values()) == [node_address(cluster, "agent-1")]

@@ -16,7 +16,7 @@ import pytest
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import docker_engine, running_lab
+from drkit_lab import docker_engine, running
 from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.rehearse import declare_coredns_patch
@@ -46,7 +46,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
         declare_coredns_patch(runbook_lab.config)
         runbook_lab.prepare()
         runbook_lab.write_documents(10)
@@ -247,7 +247,7 @@ def test_cluster_is_restored_on_existing_hosts_behind_a_jump_host(runbook_lab: R
     with runbook_lab.spare_target(jump_host="bastion") as addresses:
         run_runbook(runbook_lab, "private-cluster")
         until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
-        bastion = running_lab.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
+        bastion = running.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
         assert bastion is not None
         _, ssh_log = docker_engine.exec_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
         assert "Accepted publickey for root" in ssh_log

@@ -18,7 +18,7 @@ from docker import DockerClient
 from bench.failover import shorten_scenario
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
-from drkit_lab import running_lab
+from drkit_lab import running
 from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from tests.support.lab.drill_runner import spread_pods
@@ -84,7 +84,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab = RunbookLab(lab_user, lab, running.require_lab(docker_engine, name), docker_engine, api, files)
         runbook_lab.prepare()
         runbook_lab.backup()
         yield runbook_lab

@@ -13,10 +13,10 @@ from docker import DockerClient
 
 from drkit.common.errors import CannotRestoreHere, PreflightFailed, VerificationFailed
 from drkit.common.findings import Finding
+from drkit.common.sandbox.command import Sandbox
 from drkit.common.sandbox.docker_client import LABEL
-from drkit.common.sandbox.sandbox_command import Sandbox
-from drkit.common.sandbox.sandbox_supervisor import BUBBLEWRAP, LANDLOCK
-from drkit.steps.trial_restore import try_restore
+from drkit.common.sandbox.supervisor import BUBBLEWRAP, LANDLOCK
+from drkit.interfaces.trial_restore import try_restore
 from drkit.vault.points.descriptor import SourceEntry
 from tests.e2e.test_volumes import build_image
 from tests.support.kube.command_pod import CommandPod, command_pod

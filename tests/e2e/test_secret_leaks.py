@@ -18,11 +18,11 @@ import pyrage
 import pytest
 from psycopg import sql
 
-from drkit.common.config.loader import load_config
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
+from drkit.config.loader import load_config
+from drkit.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive
-from drkit.steps.source import SourceStream
 from drkit.vault.borg import open_vaults
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer

@@ -17,8 +17,8 @@ from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.wal.wal_streams import _RELAY_SCRIPT
-from drkit_lab import running_lab
+from drkit.sources.postgres.wal.streams import _RELAY_SCRIPT
+from drkit_lab import running as running_lab
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import _import_archive
 from tests.e2e.test_volumes import build_image

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 from docker import DockerClient
 
-from drkit.common.config.loader import update_config
 from drkit.common.progress import PlainReporter
-from drkit_lab import running_lab
+from drkit.config.loader import update_config
+from drkit_lab import running as running_lab
 from drkit_lab.generated_files import HCLOUD_TOKEN, LabFiles
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.k3s.standin import VERSION

@@ -8,10 +8,10 @@ import pytest
 
 from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.objects.restore.apply import apply
-from drkit.sources.objects.restore.object_selection import spool_objects
-from drkit.sources.objects.restore.object_verification import verify_objects
-from drkit.sources.volumes import volume_claims
-from drkit.sources.volumes.volume_claims import build_mount_pod
+from drkit.sources.objects.restore.selection import spool_objects
+from drkit.sources.objects.restore.verification import verify_objects
+from drkit.sources.volumes import claims
+from drkit.sources.volumes.claims import build_mount_pod
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
 
@@ -39,17 +39,15 @@ def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored
         until(lambda: cluster.api.get(CLAIM)["status"]["phase"] == "Bound", every=0.2)
         until(lambda: cluster.objects("/api/v1/namespaces/shop/serviceaccounts"), every=0.2)
         claim = cluster.api.get(CLAIM)
-        (volume,) = volume_claims.find_network_volumes(cluster.objects(volume_claims.VOLUMES), [claim])
-        assert volume == volume_claims.NetworkVolume(
-            name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7"
-        )
+        (volume,) = claims.find_network_volumes(cluster.objects(claims.VOLUMES), [claim])
+        assert volume == claims.NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
         for node in ("", "k3s-w1"):
             cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
         exported = cluster.export()
     with plane() as new, spool_objects(exported.restorable) as objects:
         replaced = partial(stale_objects.without_volumes, names={"pv"})
         apply(new.api, objects, replaced)
-        assert not new.objects(volume_claims.VOLUMES)
+        assert not new.objects(claims.VOLUMES)
         assert not new.objects("/api/v1/pods")
         assert "volumeName" not in new.api.get(CLAIM)["spec"]
         new.kubectl("create", "-f", "-", stdin=OBJECTS.split("---")[1].replace("name: pv,", "name: replacement,"))

@@ -21,8 +21,8 @@ from docker import DockerClient
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object
 from drkit.common.progress import PlainReporter
-from drkit.sources.volumes import volume_claims
-from drkit_lab import running_lab
+from drkit.sources.volumes import claims
+from drkit_lab import running as running_lab
 from drkit_lab.generated_files import IMAGE, LOCATION, SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.image_build import ensure_image
@@ -75,7 +75,7 @@ class Workloads:
 
     def handles(self) -> dict[str, int]:
         """Return the id of each claim's Hetzner volume."""
-        specs = [volume["spec"] for volume in self.api.get(volume_claims.VOLUMES)["items"]]
+        specs = [volume["spec"] for volume in self.api.get(claims.VOLUMES)["items"]]
         return {spec["claimRef"]["name"]: int(spec["csi"]["volumeHandle"]) for spec in specs if "csi" in spec}
 
     def populate(self) -> None:

@@ -14,11 +14,11 @@ from drkit.common.errors import VerificationFailed
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.scratch.server import unpack_base_backup
-from drkit.sources.postgres.wal import wal_recovery
-from drkit.sources.postgres.wal.wal_archiver import archive_now, back_up_stream
-from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_verification import choose_time, compare_with_dump, verify_time
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.sources.postgres.wal import recovery
+from drkit.sources.postgres.wal.archiver import archive_now, back_up_stream
+from drkit.sources.postgres.wal.recovery import recover
+from drkit.sources.postgres.wal.verification import choose_time, compare_with_dump, verify_time
+from drkit.sources.postgres.wal.windows import (
     RecoveryWindow,
     recovery_windows,
 )
@@ -96,7 +96,7 @@ def test_a_lost_commit_is_found(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> 
         log[xid // 4] ^= 3 << xid % 4 * 2  # two bits for each transaction: committed becomes aborted
         (directory / "pg_xact/0000").write_bytes(log)
 
-    monkeypatch.setattr(wal_recovery, "unpack_base_backup", unpack_without_the_commit)
+    monkeypatch.setattr(recovery, "unpack_base_backup", unpack_without_the_commit)
     (problem,) = verify_time(shop.archive, recovery_windows(shop.records()), time)
     assert "are committed; on the primary" in problem
 

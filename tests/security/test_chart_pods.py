@@ -14,14 +14,14 @@ from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import DRKIT_LABELS, Object, Resource
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
-from drkit.common.config.model import Config
-from drkit.common.config.web_section import WebConfig
-from drkit.setup.chart.chart_secrets import GROUPS
-from drkit.setup.checks.cluster_checks import permission_checks
+from drkit.config.model import Config
+from drkit.config.web_section import WebConfig
+from drkit.setup.chart.secrets import GROUPS
+from drkit.setup.checks.cluster import permission_checks
 from drkit.sources.objects.restore import suspend_workloads
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
-from drkit.web.server.server_settings import ServerSettings
+from drkit.web.server.settings import ServerSettings
 from tests.support.chart import COMPONENTS, EVERY_OPTION, REQUIRED, USER, Installation, Values, render
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource

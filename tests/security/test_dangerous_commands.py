@@ -12,12 +12,12 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.common.config.loader import load_config
-from drkit.providers.provider import ProvisionedServer
+from drkit.config.loader import load_config
+from drkit.providers.base import ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.vault.borg import open_vaults
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource

@@ -12,9 +12,9 @@ from unittest import mock
 import pytest
 
 from drkit.common.errors import RestoreFailed
-from drkit.sources.postgres.load.load_dump import DumpLoad
-from drkit.sources.postgres.load.load_role import LoadRole
 from drkit.sources.postgres.load.pg_restore import StoredDump
+from drkit.sources.postgres.load.run import DumpLoad
+from drkit.sources.postgres.load.temporary_role import LoadRole
 from tests.support.postgres import versions
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
 

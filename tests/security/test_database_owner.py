@@ -13,9 +13,9 @@ import psycopg
 import pytest
 
 from drkit.cluster.sql.connection import Dsn, parse_dsn
-from drkit.cluster.sql.sql_session import quote_identifier
+from drkit.cluster.sql.session import quote_identifier
 from drkit.common.errors import SourceFailed
-from drkit.sources.k3s.datastore.external_datastores import _query_kine
+from drkit.sources.k3s.datastore.external import _query_kine
 from drkit.sources.postgres import dump, system_catalog
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase

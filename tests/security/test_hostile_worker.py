@@ -17,9 +17,9 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.sources.volumes.agent.protocol import encode_frame
+from drkit.sources.volumes.files import unpack_files
+from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
-from drkit.sources.volumes.volume_files import unpack_files
-from drkit.sources.volumes.volume_job import VolumeMounts, build_job
 from drkit.vault.borg import BorgVault, find_borg
 from tests.contract.backup.test_multiple_vaults import Source
 from tests.contract.volumes.conftest import direct, node_host, over_ssh, proxy, site  # noqa: F401 - fixtures

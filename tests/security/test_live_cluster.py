@@ -14,10 +14,10 @@ import pytest
 
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.common.errors import PreflightFailed
-from drkit.providers.ssh_provider import SshProvider
+from drkit.config.health_section import HealthUrl
+from drkit.config.sections import ClusterConfig, Server, SshConfig
+from drkit.providers.ssh import SshProvider
 from drkit.restore.fencing import MovedTraffic
 from drkit.target.admin_api import AdminApi, ConfiguredApi, open_api_access
 from drkit.target.machines import TargetMachines

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
-from drkit.sources.k3s.datastore.external_datastores import _with_tunnel
+from drkit.config.sections import SshConfig
+from drkit.sources.k3s.datastore.external import _with_tunnel
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host

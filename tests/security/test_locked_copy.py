@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.copy_run import CopyRequest, copy_backups
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.progress import PlainReporter
-from drkit.vault.copies.copy_index import CopiedArchive
-from drkit.vault.copies.copy_upload import CopyUpload
+from drkit.copy.run import CopyRequest, copy_backups
+from drkit.vault.copies.index import CopiedArchive
+from drkit.vault.copies.upload import CopyUpload
 from drkit.vault.points.signing import load_or_create_signer
 from tests.support.copied_site import add_copy, client_environment
 from tests.support.guide_reader import fill_in

@@ -17,18 +17,18 @@ from drkit.cluster.kube.access_review import ApiPermission
 from drkit.cluster.kube.api import SUSPENDED_ANNOTATION, KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.check_runner import run_check
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
-from drkit.setup.chart.chart_values import add_chart_settings
-from drkit.setup.checks import cluster_checks
+from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.sections import Secret
+from drkit.setup.chart.values import add_chart_settings
+from drkit.setup.checks import cluster
 from drkit.sources.kinds import database_kinds, find_kind
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres import cnpg_databases
-from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes import claims
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import descriptor, signing
 from tests.support.builders import NOON
@@ -158,9 +158,7 @@ def check_rights(*extra: ApiPermission, databases: str = "postgres") -> dict[str
             for right in access_review.load_permissions(access_review.DATABASES_RBAC_FILE)
         ]
         api.granted = (*access_review.load_permissions(access_review.READ_RBAC_FILE), *scoped, *extra)
-        return {
-            check.name: run_check(check) for check in cluster_checks.permission_checks(configure(), connect(api.access))
-        }
+        return {check.name: run_check(check) for check in cluster.permission_checks(configure(), connect(api.access))}
 
 
 def test_documented_rights_are_sufficient_and_not_excessive() -> None:
@@ -205,7 +203,7 @@ def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
     key = Ref("attacker", "files")
     volume = test_volume_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
     with pytest.raises(SourceFailed, match="not bound"):
-        volume_claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
+        claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
 
 
 @pytest.mark.parametrize(
@@ -259,7 +257,7 @@ def test_hostile_pod_does_not_stop_other_backups(
     """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
-    monkeypatch.setattr("drkit.cluster.sql.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
+    monkeypatch.setattr("drkit.cluster.sql.session.MAX_OUTPUT_BYTES", 1_000_000)
     monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SCRIPT_BYTES", 100_000)
     monkeypatch.setattr("drkit.sources.postgres.role_script.MAX_SECONDS", 5)
     site.write(

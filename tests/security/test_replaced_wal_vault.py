@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 
 from drkit.common.errors import NoRepository, VerificationFailed
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import WalArchiver
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.archiver import WalArchiver
+from drkit.sources.postgres.wal.windows import (
     marks_of,
     split_chains,
 )

@@ -20,7 +20,7 @@ import msgpack
 import psycopg
 import pytest
 
-from drkit.cluster.sql.sql_session import quote_literal
+from drkit.cluster.sql.session import quote_literal
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
@@ -35,7 +35,7 @@ RESTRICTED = (sys.executable, "-P", str(ROOT / "tests/support/security/restricte
 HOSTS = ("root", "user", "pod", "root in the unit")
 HOLD_SERVER = """
 import shlex, sys
-from drkit.common.config.sections import PostgresqlConfig
+from drkit.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.scratch import start
 with start.start_scratch_server(int(sys.argv[1]), PostgresqlConfig(), None, PlainReporter()) as scratch:

@@ -11,9 +11,9 @@ import hcloud
 import pytest
 
 from drkit.common.check_runner import run_check
-from drkit.common.config.model import Config
 from drkit.common.findings import Finding
-from drkit.setup.checks import hetzner_checks
+from drkit.config.model import Config
+from drkit.setup.checks import hetzner
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
 
@@ -38,7 +38,7 @@ def check_token(section: str) -> Finding:
     """Run the token check for a vault in a sub-account of u1."""
     vault = {"url": "ssh://u1-sub1@127.0.0.1:23/./k3s", "passphrase": {"env": "UNUSED"}}
     document: dict[str, Any] = {"vaults": {"cluster": vault}, section: SECTIONS[section]}
-    (check,) = hetzner_checks.token_checks(Config.model_validate(document))
+    (check,) = hetzner.token_checks(Config.model_validate(document))
     return run_check(check)
 
 

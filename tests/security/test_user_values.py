@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.inspect_points import public_descriptor
+from drkit.browse.inspect_points import public_descriptor
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.object_diff import diff_objects
-from drkit.cluster.sql.sql_session import StatementFailed
-from drkit.cluster.sql.sql_text import public_messages, public_statement
+from drkit.cluster.sql.redaction import public_messages, public_statement
+from drkit.cluster.sql.session import StatementFailed
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.values import to_document
-from drkit.sources.commands.command_output import public_command_output
+from drkit.sources.commands.output import public_command_output
 from tests.support import builders
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api

@@ -17,19 +17,19 @@ import urllib3
 from flask import Flask
 from flask.testing import FlaskClient
 
-from drkit.common.config.web_section import WebConfig
 from drkit.common.errors import UsageError
 from drkit.common.progress import PlainReporter
+from drkit.config.web_section import WebConfig
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.web.console_request import ConsoleCall
 from drkit.web.known_requests import KNOWN_REQUESTS
 from drkit.web.mailbox import Mailbox
-from drkit.web.pages.jobs_page import StartJobs
-from drkit.web.pages.plan_page import PlanRestore
-from drkit.web.pages.report_pages import ListRunbooks, ShowStatus
+from drkit.web.pages.jobs import StartJobs
+from drkit.web.pages.plan import PlanRestore
+from drkit.web.pages.reports import ListRunbooks, ShowStatus
 from drkit.web.server import login
 from drkit.web.server.console_app import create_app
-from drkit.web.server.server_settings import ServerSettings
+from drkit.web.server.settings import ServerSettings
 from drkit_lab.ports import free_port
 from tests.support.console import running_console
 from tests.support.site import PASSPHRASE, Site

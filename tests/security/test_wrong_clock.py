@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.sections import Secret
 from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
+from drkit.config.sections import Secret
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.selection import select_newest

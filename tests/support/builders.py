@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from drkit.sources.kinds import find_kind
 from drkit.vault.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.points.signing import Signer, Verifier
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)

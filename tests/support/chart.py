@@ -16,17 +16,17 @@ from typing import Any
 import pytest
 import yaml
 
-from drkit.backup.escrow.bundle import fingerprint_items
-from drkit.backup.escrow.collect_keys import collect_local_key_material
-from drkit.backup.escrow.export_bundle import ExportRecord, last_export
 from drkit.cluster.kube.access_review import ApiPermission, role_permissions
 from drkit.cluster.kube.api import Object
 from drkit.common import state
-from drkit.common.config.loader import load_config
-from drkit.common.config.pod_config import COMPONENT_VARIABLE, KEYS_DIRECTORY
-from drkit.common.config.references import find_secret_references
-from drkit.common.config.sections import Secret
-from drkit.setup.chart.chart_secrets import SecretGroups, collect_secrets
+from drkit.config.in_pod import COMPONENT_VARIABLE, KEYS_DIRECTORY
+from drkit.config.loader import load_config
+from drkit.config.references import find_secret_references
+from drkit.config.sections import Secret
+from drkit.escrow.bundle import fingerprint_items
+from drkit.escrow.collect_keys import collect_local_key_material
+from drkit.escrow.export_bundle import ExportRecord, last_export
+from drkit.setup.chart.secrets import SecretGroups, collect_secrets
 from drkit.vault.points import signing
 from drkit_lab.packages import HELM_VERSION, ensure_helm
 from tests.support import ROOT
@@ -243,7 +243,7 @@ class Installation:
             monkeypatch.setenv(variable, str(directory / variable))
         # The real function is slow on purpose.
         monkeypatch.setattr(
-            "drkit.backup.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
+            "drkit.escrow.bundle._fingerprint", lambda _, item: sha256(item.fingerprint_input).hexdigest()
         )
         self.directory = directory
         self.values = values

@@ -7,12 +7,12 @@ from datetime import datetime
 from typing import Any
 
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.cluster_view import ALL_VIEWS
-from drkit.cluster.views.network_views import ServicePort, ServiceView
-from drkit.cluster.views.node_view import NodeAddress, NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.cluster.views.view import ObjectView, StatusCondition
+from drkit.cluster.views.base import ObjectView, StatusCondition
+from drkit.cluster.views.cluster import ALL_VIEWS
+from drkit.cluster.views.network import ServicePort, ServiceView
+from drkit.cluster.views.nodes import NodeAddress, NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.drill.snapshot import ClusterSnapshot
 
 

@@ -17,10 +17,10 @@ import pytest
 from drkit.backup.create_point import BackupOutcome
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.datastore_type import ServerInspection
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.kinds import KINDS, discover_sources
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
 from drkit.target.admin_api import AdminApi
 from drkit.vault.points.signing import load_or_create_signer, load_verifier
 from drkit.vault.site import Site

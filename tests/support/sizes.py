@@ -9,8 +9,8 @@ import re
 from functools import cache
 
 import drkit
-from drkit.cluster.nodes import node
-from drkit.cluster.sql import sql_session
+from drkit.cluster.nodes import base as node
+from drkit.cluster.sql import session
 from drkit.common import streams
 
 MEBIBYTE = 1024**2
@@ -42,7 +42,7 @@ def beyond_buffers() -> int:
 
 def beyond_output_limits() -> int:
     """Return a size in bytes that fails if drkit collects it from a node or a pod instead of streaming it."""
-    return max(node._MAX_OUTPUT_BYTES, sql_session.MAX_OUTPUT_BYTES) + MEBIBYTE
+    return max(node._MAX_OUTPUT_BYTES, session.MAX_OUTPUT_BYTES) + MEBIBYTE
 
 
 def incompressible(size: int, *, seed: int = 0) -> bytes:

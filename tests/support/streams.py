@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import IO
 
 from drkit.common.errors import SourceFailed
-from drkit.vault.vault import Vault
+from drkit.vault.base import Vault
 
 NAME = "docfast.20260301T120000Z-abc123.database-billing-0123abcd"
 """An archive name in drkit's format."""

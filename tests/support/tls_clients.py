@@ -23,9 +23,9 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
     from drkit.cluster.kube.client import connect
     from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
     from drkit.common import process
-    from drkit.common.config.copy_section import CopyConfig
     from drkit.common.progress import PlainReporter
-    from drkit.drill.probes.probe_client import create_tls_context
+    from drkit.config.copy_section import CopyConfig
+    from drkit.drill.probes.client import create_tls_context
     from drkit.providers.hetzner.cloud_api import HetznerApi
     from drkit.restore import old_cluster
     from drkit.service.monitor.alerts import Notification

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from drkit.common.findings import Finding
 from drkit.common.streams import MemoryStream
+from drkit.interfaces.restorer import Restorer
+from drkit.interfaces.source import Details, Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.steps.base import Step, StepCall
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.restorer import Restorer
-from drkit.steps.source import Details, Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
-from drkit.steps.step import Step, StepCall
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
 

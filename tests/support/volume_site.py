@@ -23,16 +23,16 @@ import pytest
 from drkit.backup.create_point import create_point
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.nodes.node import Node
 from drkit.common.clock import Clock, SystemClock
-from drkit.common.config.sections import Target
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
-from drkit.sources.volumes import node_agent, volume_steps
-from drkit.sources.volumes.volume_source import ClaimSource
-from drkit.sources.volumes.volume_steps import LoadVolume, MergeFiles
-from drkit.steps.step import Step
+from drkit.config.sections import Target
+from drkit.sources.volumes import node_agent, steps
+from drkit.sources.volumes.source import ClaimSource
+from drkit.sources.volumes.steps import LoadVolume, MergeFiles
+from drkit.steps.base import Step
 from drkit.target.machines import NewNode
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import SourceEntry
@@ -85,7 +85,7 @@ class Cluster:
 
     def _provision(self) -> None:
         (claim,) = self.api.objects[CLAIMS.path]
-        selected_node = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
+        selected_node = (claim["metadata"].get("annotations") or {}).get(steps.SELECTED_NODE)
         if selected_node == "k3s-w1" and "volumeName" not in claim["spec"]:
             self.claim = claim
             self.bind()

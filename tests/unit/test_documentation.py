@@ -11,9 +11,9 @@ import pytest
 import typer.main
 
 from bench import failover
-from drkit.audit.failover.failover_report import FailoverReport
+from drkit.audit.failover.report import FailoverReport
 from drkit.cli.main import app
-from drkit.common.config.loader import parse_config
+from drkit.config.loader import parse_config
 from tests.support import ROOT
 from tests.support.runbooks import document
 from tests.unit.test_runbook_structure import parse

@@ -10,18 +10,18 @@ from tests.support import ROOT
 
 NAMED_BY_THE_USER = {
     ("cli/backup.py", "manifests"): "the argument of drkit backup",
-    ("common/config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
-    ("common/config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
+    ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
+    ("config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
     ("audit/collect_snapshot.py", "images"): "the source that a rule tells the user to back up",
 }
 OTHER_MEANINGS = {
-    ("common/config/model.py", "volumes"): "a key of drkit.yaml",
+    ("config/model.py", "volumes"): "a key of drkit.yaml",
     ("setup/complete_config.py", "volumes"): "a key of drkit.yaml",
     ("setup/complete_config.py", "command"): "a key of drkit.yaml",
-    ("common/config/pod_config.py", "volumes"): "a key of drkit.yaml",
+    ("config/in_pod.py", "volumes"): "a key of drkit.yaml",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
-    ("cluster/views/cluster_view.py", "volumes"): "the PersistentVolumes of a cluster",
+    ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
     ("audit/rules/data_loss.py", "volumes"): "a runbook",
     ("providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
     ("setup/chart/node_image.py", "images"): "a command of ctr",
@@ -33,7 +33,7 @@ OTHER_MEANINGS = {
     ("audit/runbook_pages.py", "database"): "a placeholder in the runbooks",
     ("cli/init_dialog.py", "database"): "the label of a question",
     ("cli/completion.py", "manifests"): "a mode of restore",
-    ("common/config/job_sections.py", "manifests"): "a mode of restore",
+    ("config/job_sections.py", "manifests"): "a mode of restore",
     ("service/schedule/jobs.py", "manifests"): "a mode of restore",
 }
 

@@ -9,7 +9,7 @@ import typer.main
 from ruamel.yaml import YAML
 
 from drkit.cli.main import app
-from drkit.common.config.sections import Target
+from drkit.config.sections import Target
 from tests.support.runbooks import DIRECTORY, SECTIONS, Page, index, pages
 
 PAGES = pages()

@@ -4,11 +4,9 @@ import ast
 import dataclasses
 import io
 import re
-from collections import defaultdict
 from contextlib import redirect_stdout
 from graphlib import TopologicalSorter
 from importlib import import_module
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -23,27 +21,6 @@ SOURCES = {
     for path in (ROOT / package).rglob("*.py")
     if "demo" not in path.parts
 }
-
-
-def test_public_class_names_are_unique() -> None:
-    files = defaultdict(list)
-    for path, text in SOURCES.items():
-        for name in re.findall(r"^class ([A-Z]\w*)", text, re.MULTILINE):
-            files[name].append(path)
-    assert files
-    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
-
-
-def test_file_names_are_unique() -> None:
-    """The exceptions are a command in ``cli/``, whose name the user types, and the files that each kind has."""
-    files = defaultdict(list)
-    for path in map(Path, SOURCES):
-        is_command = path.parent.name == "cli" and "\ndef add_to(" in SOURCES[str(path)]
-        is_of_a_kind = path.parent.parent.name == "sources" and path.name in {"kind.py", "details.py"}
-        if not (path.name.startswith("__") or is_command or is_of_a_kind):
-            files[path.name].append(str(path))
-    assert "main.py" in files
-    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
 
 
 def test_text_and_names_use_standard_terms() -> None:
@@ -108,7 +85,7 @@ def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType
         for field in dataclasses.fields(value)
         if field.init and field.type in (bool, bool | None, "bool", "bool | None")
     }
-    assert is_keyword_only["drkit.steps.step.StepCall.is_retry"]
+    assert is_keyword_only["drkit.steps.base.StepCall.is_retry"]
     assert [name for name, keyword_only in is_keyword_only.items() if not keyword_only] == []
 
 

@@ -17,16 +17,16 @@ from functools import partial
 from drkit.audit.failover.rollout import RolloutStep
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_matching_files, read_output
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.data_views import LeaseView
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.failover_section import HealthCheckTiming, NodeTiming
+from drkit.cluster.views.data import LeaseView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import DrkitError, PreflightFailed, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for
 from drkit.common.yaml_writer import dump_yaml
+from drkit.config.failover_section import HealthCheckTiming, NodeTiming
 from drkit.drill.faults.revert_timer import script_output
 from drkit.drill.preconditions import is_same_machine
 from drkit.drill.target_cluster import DrillCluster

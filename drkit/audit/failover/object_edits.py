@@ -11,12 +11,12 @@ from typing import Any
 
 from drkit.audit.failover.object_tuning import Tuning
 from drkit.audit.failover.profiles import SettingChange
-from drkit.audit.rules.rule import spec_fix
+from drkit.audit.rules.base import spec_fix
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.common.config.patch_section import ObjectPatch, merge_fields
 from drkit.common.values import Value
 from drkit.common.yaml_writer import dump_yaml
+from drkit.config.patch_section import ObjectPatch, merge_fields
 
 _OWNER_KEYS = {
     "kustomize.toolkit.fluxcd.io/name": "Flux",

@@ -8,21 +8,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.failover.profiles import FailoverProfile, SettingChange
 from drkit.audit.node_loss_timing import eviction_delay
 from drkit.audit.rules.failure_timing import short_tolerations
 from drkit.audit.rules.postgres_availability import is_operator
 from drkit.audit.rules.redundancy import agent_only_affinity
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.views.node_view import CONTROL_PLANE_LABEL, NodeView
-from drkit.cluster.views.pod_view import BudgetView
-from drkit.cluster.views.postgres_views import POOLER_LABEL, PoolerView, PostgresView
-from drkit.cluster.views.view import ObjectView
-from drkit.cluster.views.workload_views import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView
-from drkit.common.config.time_formats import try_parse_duration
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL, NodeView
+from drkit.cluster.views.pods import BudgetView
+from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView, PostgresView
+from drkit.cluster.views.workloads import AutoscalerView, DaemonSetView, DeploymentView, WorkloadView
 from drkit.common.values import Ref
+from drkit.config.time_formats import try_parse_duration
 from drkit.drill.verdict import DETECTION, ENDPOINTS, LEASE, PROMOTION, RECONNECTION, RESCHEDULING
 
 _HOSTNAME = "kubernetes.io/hostname"

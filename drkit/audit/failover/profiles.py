@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from drkit.common.config.failover_section import HealthCheckTiming, NodeTiming
 from drkit.common.values import Value
+from drkit.config.failover_section import HealthCheckTiming, NodeTiming
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 
-from drkit.cluster.views.cluster_view import ClusterView
+from drkit.cluster.views.cluster import ClusterView
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.progress import Reporter

@@ -17,7 +17,7 @@ from drkit.audit.rules import (
     servers_and_etcd,
     upgrade_plans,
 )
-from drkit.audit.rules.rule import AuditRule
+from drkit.audit.rules.base import AuditRule
 
 RULES: Final[tuple[AuditRule, ...]] = (
     *servers_and_etcd.SERVER_RULES,

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Final
 
-from drkit.audit.audit_snapshot import CERTIFICATES, INGRESS_CERTIFICATES, AuditSnapshot, CertificateInfo
-from drkit.audit.rules.rule import CRITICAL, HIGH, AuditFinding, AuditRule, Fix, runbook_path, shell_command
+from drkit.audit.rules.base import CRITICAL, HIGH, AuditFinding, AuditRule, Fix, runbook_path, shell_command
+from drkit.audit.snapshot import CERTIFICATES, INGRESS_CERTIFICATES, AuditSnapshot, CertificateInfo
 
 _RUNBOOK: Final = runbook_path("certificates")
 _LIFETIME_DIVISOR: Final = 6

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot
-from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, pod_fix, runbook_path
+from drkit.audit.rules.base import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, pod_fix, runbook_path
+from drkit.audit.snapshot import BACKUPS, AuditSnapshot
 from drkit.cluster.image_names import full_image_name, image_registry, is_saved_image
-from drkit.cluster.views.postgres_views import CLUSTER_LABEL
-from drkit.cluster.views.workload_views import ContainerView, WorkloadView
+from drkit.cluster.views.postgres import CLUSTER_LABEL
+from drkit.cluster.views.workloads import ContainerView, WorkloadView
 from drkit.common.values import Ref
 from drkit.sources.kinds import KINDS
 

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.node_loss_timing import (
     UNREACHABLE_TAINT,
     detection_range,
@@ -15,11 +14,12 @@ from drkit.audit.node_loss_timing import (
     monitor_period,
     startup_seconds,
 )
-from drkit.audit.rules.rule import HIGH, LOW, MEDIUM, AuditFinding, AuditRule, Fix, pod_fix, runbook_path, spec_fix
+from drkit.audit.rules.base import HIGH, LOW, MEDIUM, AuditFinding, AuditRule, Fix, pod_fix, runbook_path, spec_fix
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
-from drkit.cluster.views.postgres_views import PoolerView
-from drkit.cluster.views.workload_views import ContainerView, DeploymentView, WorkloadView
-from drkit.common.config.time_formats import try_parse_duration
+from drkit.cluster.views.postgres import PoolerView
+from drkit.cluster.views.workloads import ContainerView, DeploymentView, WorkloadView
+from drkit.config.time_formats import try_parse_duration
 
 _RUNBOOK: Final = runbook_path("timing")
 _MAX_EVICTION_SECONDS: Final = 60.0

@@ -10,8 +10,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import PROVIDER, AuditSnapshot
-from drkit.audit.rules.rule import (
+from drkit.audit.rules.base import (
     CRITICAL,
     HIGH,
     LOW,
@@ -22,6 +21,7 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
+from drkit.audit.snapshot import PROVIDER, AuditSnapshot
 from drkit.cluster.kube import fields
 from drkit.providers import naming
 from drkit.providers.hetzner.project import target_matches

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import BALANCER, PROVIDER, AuditSnapshot
-from drkit.audit.rules.rule import (
+from drkit.audit.rules.base import (
     CRITICAL,
     HIGH,
     LOW,
@@ -17,6 +16,7 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
+from drkit.audit.snapshot import BALANCER, PROVIDER, AuditSnapshot
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.providers.hetzner.project import resource_addresses

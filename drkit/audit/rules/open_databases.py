@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
-from drkit.audit.rules.rule import MEDIUM, AuditFinding, AuditRule, Fix, runbook_path, shell_command
-from drkit.cluster.views.network_views import PolicyPeer, PolicyRule
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import CLUSTER_LABEL, POOLER_LABEL
-from drkit.cluster.views.view import ObjectView
-from drkit.cluster.views.workload_views import NAME_LABEL
+from drkit.audit.rules.base import MEDIUM, AuditFinding, AuditRule, Fix, runbook_path, shell_command
+from drkit.audit.snapshot import AuditSnapshot
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.network import PolicyPeer, PolicyRule
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import CLUSTER_LABEL, POOLER_LABEL
+from drkit.cluster.views.workloads import NAME_LABEL
 from drkit.sources.kinds import KINDS
 
 _POSTGRES_PORTS: Final = {"postgresql": 5432, "pgbouncer": 5432}

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from drkit.audit.audit_snapshot import PATCHES, AuditSnapshot
-from drkit.audit.rules.rule import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, runbook_path
+from drkit.audit.rules.base import HIGH, MEDIUM, AuditFinding, AuditRule, Fix, runbook_path
+from drkit.audit.snapshot import PATCHES, AuditSnapshot
 from drkit.cluster.declared_patches import CONFLICT, REFUSED, PatchResult, select_drifted
 from drkit.cluster.kube.object_diff import ADDED
 from drkit.common.text_format import join_truncated

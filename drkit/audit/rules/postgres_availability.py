@@ -7,10 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from drkit.audit.audit_snapshot import REPLICATION, AuditSnapshot
 from drkit.audit.node_loss_timing import detection_range, grace_period
-from drkit.audit.rules.failure_timing import SLOW_GRACE
-from drkit.audit.rules.rule import (
+from drkit.audit.rules.base import (
     HIGH,
     LOW,
     MEDIUM,
@@ -21,10 +19,12 @@ from drkit.audit.rules.rule import (
     shell_command,
     spec_fix,
 )
+from drkit.audit.rules.failure_timing import SLOW_GRACE
+from drkit.audit.snapshot import REPLICATION, AuditSnapshot
 from drkit.cluster.kube import fields
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.cluster.views.workload_views import NAME_LABEL, DeploymentView, WorkloadView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
+from drkit.cluster.views.workloads import NAME_LABEL, DeploymentView, WorkloadView
 from drkit.common.values import Ref
 
 _RUNBOOK: Final = runbook_path("postgres")

@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.node_loss_timing import replacement_seconds, startup_seconds
-from drkit.audit.rules.postgres_availability import is_operator
-from drkit.audit.rules.rule import (
+from drkit.audit.rules.base import (
     CRITICAL,
     HIGH,
     LOW,
@@ -23,11 +21,13 @@ from drkit.audit.rules.rule import (
     shell_command,
     spec_fix,
 )
+from drkit.audit.rules.postgres_availability import is_operator
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube import fields
-from drkit.cluster.views.pod_view import BudgetView
-from drkit.cluster.views.postgres_views import POOLER_LABEL, PoolerView
-from drkit.cluster.views.view import LabelSelector
-from drkit.cluster.views.workload_views import DaemonSetView, WorkloadView
+from drkit.cluster.views.base import LabelSelector
+from drkit.cluster.views.pods import BudgetView
+from drkit.cluster.views.postgres import POOLER_LABEL, PoolerView
+from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
 
 _REPLICA_RUNBOOK: Final = runbook_path("replicas")
 _STATEFUL_ADVICE: Final = (

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from drkit.audit.audit_snapshot import DATASTORE, ETCD, PROVIDER, AuditSnapshot
-from drkit.audit.rules.rule import (
+from drkit.audit.rules.base import (
     CRITICAL,
     HIGH,
     LOW,
@@ -17,9 +16,10 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
+from drkit.audit.snapshot import DATASTORE, ETCD, PROVIDER, AuditSnapshot
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.views.node_view import INTERNAL_IP, NodeView
+from drkit.cluster.views.nodes import INTERNAL_IP, NodeView
 from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import server_location
 

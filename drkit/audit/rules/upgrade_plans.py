@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from drkit.audit.audit_snapshot import AuditSnapshot
-from drkit.audit.rules.rule import HIGH, AuditFinding, AuditRule, runbook_path, spec_fix
-from drkit.cluster.views.node_view import UpgradePlanView
-from drkit.cluster.views.pod_view import BudgetView, PodView
-from drkit.cluster.views.postgres_views import PoolerView, PostgresView
-from drkit.cluster.views.workload_views import DaemonSetView, WorkloadView
+from drkit.audit.rules.base import HIGH, AuditFinding, AuditRule, runbook_path, spec_fix
+from drkit.audit.snapshot import AuditSnapshot
+from drkit.cluster.views.nodes import UpgradePlanView
+from drkit.cluster.views.pods import BudgetView, PodView
+from drkit.cluster.views.postgres import PoolerView, PostgresView
+from drkit.cluster.views.workloads import DaemonSetView, WorkloadView
 from drkit.common.text_format import join_truncated
 
 _MAX_NAMES: Final = 3

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 from urllib.parse import quote
 
-from drkit.common.config.pod_config import UPDATE_HINT, own_component
 from drkit.common.errors import KubeRefused
+from drkit.config.in_pod import UPDATE_HINT, own_component
 
 Object = dict[str, Any]
 FIELD_MANAGER = "drkit"

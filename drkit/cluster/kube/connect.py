@@ -9,10 +9,10 @@ from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.kube.transport import DEFAULT_LIMITS, RequestLimits
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import connect_node
-from drkit.cluster.nodes.node import Node
-from drkit.common.config.sections import IN_CLUSTER, ClusterConfig, Server
 from drkit.common.errors import ConfigurationError
+from drkit.config.sections import IN_CLUSTER, ClusterConfig, Server
 
 
 def connect_over_ssh(servers: Sequence[Node], limits: RequestLimits = DEFAULT_LIMITS) -> HttpApi:

@@ -21,8 +21,8 @@ from drkit.cluster.kube.transport import (
     KubeResponse,
     RequestLimits,
 )
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import is_port_open
-from drkit.cluster.nodes.node import Node
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, KubeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded

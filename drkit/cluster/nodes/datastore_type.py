@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import DatastoreType, K3sSettings
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
-from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
 

@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from drkit.cluster.kube.api import KubeApi, Object, list_items
-from drkit.cluster.nodes.node import Node, WatchedNode, WatchedProcess, watcher_command
+from drkit.cluster.nodes.base import Node, WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.views.node_view import INTERNAL_IP, NodeAddress, NodeView
+from drkit.cluster.views.nodes import INTERNAL_IP, NodeAddress, NodeView
 from drkit.common import process
-from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
+from drkit.config.sections import ClusterConfig, Server, SshConfig
 
 NODES = "/api/v1/nodes"
 

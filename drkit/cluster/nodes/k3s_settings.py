@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import K3sSettings
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 

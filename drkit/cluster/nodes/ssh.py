@@ -17,11 +17,11 @@ from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit.cluster.nodes.node import WatchedNode, WatchedProcess, watcher_command
+from drkit.cluster.nodes.base import WatchedNode, WatchedProcess, watcher_command
 from drkit.common import process
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
 from drkit.common.streams import widen_pipe, write_all
+from drkit.config.sections import SshConfig
 
 if TYPE_CHECKING:
     from paramiko import Channel

@@ -27,9 +27,10 @@ from paramiko.packet import Packetizer
 from paramiko.pkey import UnknownKeyType
 from paramiko.ssh_exception import IncompatiblePeer
 
-from drkit.common import host_keys, process
-from drkit.common.config.sections import SshConfig
+from drkit.cluster import host_keys
+from drkit.common import process
 from drkit.common.errors import NodeUnreachable
+from drkit.config.sections import SshConfig
 
 ALIVE_SECONDS = 10.0
 ALIVE_COUNT = 3

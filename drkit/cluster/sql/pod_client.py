@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.api import PodExecutor, PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.cluster.sql import sql_session
+from drkit.cluster.sql import session as sql_session
 from drkit.cluster.sql.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
-from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.session import StatementFailed
 from drkit.cluster.sql.stored_settings import OVERRIDE_STORED_SETTINGS, UNKNOWN_MAJOR, startup_options
 from drkit.common.errors import SourceFailed
 

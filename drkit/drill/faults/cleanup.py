@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from drkit.cluster.kube.api import KubeApi
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.api_faults import ANNOTATION, UNCORDON_PATCH
 from drkit.drill.faults.fill_disk import FILLER_SUFFIX
+from drkit.drill.faults.kubernetes_api import ANNOTATION, UNCORDON_PATCH
 from drkit.drill.faults.network_partitions import TABLE_PREFIX
-from drkit.drill.faults.process_faults import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
+from drkit.drill.faults.processes import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
 from drkit.drill.faults.revert_watchdog import RevertNote, RevertWatchdog, finish_revert, list_notes
 from drkit.providers.power_control import PowerControl, apply_revert
 

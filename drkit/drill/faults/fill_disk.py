@@ -9,7 +9,7 @@ import shlex
 from typing import ClassVar
 
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.fault import FaultContext, NodeFault
+from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
 
 FILLER_SUFFIX = ".fill"

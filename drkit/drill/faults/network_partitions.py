@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from typing import ClassVar
 
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.fault import FaultContext, NodeFault
+from drkit.drill.faults.base import FaultContext, NodeFault
 from drkit.drill.resolved_scenario import Injection
 
 TABLE_PREFIX = "drkit_drill_"

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import FaultFailed
 from drkit.common.process import Completed, DeadlineExceeded

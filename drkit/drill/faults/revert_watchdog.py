@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.common.state import state_dir

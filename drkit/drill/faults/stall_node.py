@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from drkit.drill.faults.fault import NodeFault
+from drkit.drill.faults.base import NodeFault
 
 _CGROUPS = r"kubepods|/k3s(-agent)?\.service"
 _LIST_SCRIPT = 'grep -lsE "$2" /proc/[0-9]*/cgroup | cut -d/ -f3 >processes\n'

@@ -19,6 +19,7 @@ from contextlib import suppress
 from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, register_secret
 from drkit.drill.probes import prober_config
+from drkit.drill.probes.client import Address, LocalProberError, ProbeClient, TunnelAddresses
 from drkit.drill.probes.network_clients import (
     DnsProbeClient,
     HttpProbeClient,
@@ -27,7 +28,6 @@ from drkit.drill.probes.network_clients import (
     create_kube_api_client,
 )
 from drkit.drill.probes.open_loop import ProberNotice, RecordWriter, SeriesRunner, build_timetables
-from drkit.drill.probes.probe_client import Address, LocalProberError, ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import (
     ConfiguredProbe,
     ControlRequest,

@@ -17,9 +17,9 @@ import h11
 
 from drkit import __version__
 from drkit.cluster.kube.transport import HttpTransport
+from drkit.cluster.tcp_banner import MAX_BANNER_BYTES, proxy_header
 from drkit.common.clock import SystemClock
-from drkit.common.tcp_banner import MAX_BANNER_BYTES, proxy_header
-from drkit.drill.probes.probe_client import (
+from drkit.drill.probes.client import (
     EMPTY_REPLY,
     Address,
     Dialer,

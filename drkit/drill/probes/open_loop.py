@@ -25,7 +25,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
 from drkit.common.values import Value
-from drkit.drill.probes.probe_client import ProbeClient, ProbeConnection, ProbeReply, RequestFailed, failure_reason
+from drkit.drill.probes.client import ProbeClient, ProbeConnection, ProbeReply, RequestFailed, failure_reason
 from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult, RecordEntry, Recorder, SkippedRequest
 
 if TYPE_CHECKING:

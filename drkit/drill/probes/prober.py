@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded

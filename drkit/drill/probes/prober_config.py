@@ -72,7 +72,7 @@ class TcpRequest:
 
 @dataclass(frozen=True)
 class SqlRequest:
-    """A statement on the PostgreSQL table defined in ``drkit.drill.probes.probe_database``.
+    """A statement on the PostgreSQL table defined in ``drkit.drill.probes.database``.
 
     Attributes:
         run: the drill's id, stored in each row.

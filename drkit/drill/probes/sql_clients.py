@@ -14,9 +14,9 @@ from psycopg import waiting
 from psycopg.abc import RV, PQGen
 
 from drkit.cluster.sql import connection
-from drkit.cluster.sql.sql_session import quote_literal
-from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, TunnelAddresses, sanitize_reason
-from drkit.drill.probes.probe_database import TABLE
+from drkit.cluster.sql.session import quote_literal
+from drkit.drill.probes.client import Dialer, ProbeReply, RequestFailed, TunnelAddresses, sanitize_reason
+from drkit.drill.probes.database import TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
 
 APPLICATION_NAME = "drkit-drill"

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from drkit.cluster.k3s import AGENT_UNIT, SERVER_UNIT, is_compatible
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, UsageError
 

@@ -13,7 +13,7 @@ from ruamel.yaml.resolver import VersionedResolver
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import UsageError
 

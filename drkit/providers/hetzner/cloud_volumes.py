@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
+from drkit.providers.base import REVERTED, DesiredResources, ProviderVolume, ResourceResult
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, labels_of
 from drkit.providers.hetzner.servers import location_name
-from drkit.providers.provider import REVERTED, DesiredResources, ProviderVolume, ResourceResult
 
 if TYPE_CHECKING:
     from hcloud.volumes import BoundVolume

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
+from drkit.providers.base import REMOVED, RETAINED, REVERTED, ResourceResult
 from drkit.providers.hetzner import cloud_volumes, dns_records, firewall_rules, load_balancer, servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, kind_name, labels_of
 from drkit.providers.hetzner.shared_resources import created_servers
-from drkit.providers.provider import REMOVED, RETAINED, REVERTED, ResourceResult
 
 if TYPE_CHECKING:
     from hcloud.floating_ips import BoundFloatingIP

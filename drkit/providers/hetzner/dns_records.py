@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
+from drkit.providers.base import REMOVED, RETAINED, REVERTED, DnsChange, DnsRecordSet, ResourceResult
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, HetznerApi, IgnoredErrors
-from drkit.providers.provider import REMOVED, RETAINED, REVERTED, DnsChange, DnsRecordSet, ResourceResult
 
 if TYPE_CHECKING:
     from hcloud.zones import BoundZone, BoundZoneRRSet, ZoneRecord

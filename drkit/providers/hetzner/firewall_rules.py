@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from drkit.providers import naming
+from drkit.providers.base import ETCD, REVERTED, DesiredFirewall, DesiredResources, ResourceResult
 from drkit.providers.hetzner import servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, require_resource
-from drkit.providers.provider import ETCD, REVERTED, DesiredFirewall, DesiredResources, ResourceResult
 
 if TYPE_CHECKING:
     from hcloud.firewalls import BoundFirewall, FirewallRule

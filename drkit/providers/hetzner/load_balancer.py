@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import project, servers
-from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of, require_resource
-from drkit.providers.hetzner.shared_resources import created_servers, ensure_resource
-from drkit.providers.provider import (
+from drkit.providers.base import (
     ADOPTED,
     CREATED,
     DesiredLoadBalancer,
@@ -19,6 +16,9 @@ from drkit.providers.provider import (
     ProvisionedLoadBalancer,
     TargetHealth,
 )
+from drkit.providers.hetzner import project, servers
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of, require_resource
+from drkit.providers.hetzner.shared_resources import created_servers, ensure_resource
 
 if TYPE_CHECKING:
     from hcloud.load_balancers import BoundLoadBalancer, LoadBalancerTarget

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
+from drkit.providers.base import DesiredResources, OldServer, OldServerStatus
 from drkit.providers.hetzner import cloud_volumes, load_balancer, servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of
-from drkit.providers.provider import DesiredResources, OldServer, OldServerStatus
 
 if TYPE_CHECKING:
     from hcloud.primary_ips import BoundPrimaryIP

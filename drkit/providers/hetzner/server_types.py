@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
+from drkit.providers.base import DesiredServer, ServerFallback
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors
-from drkit.providers.provider import DesiredServer, ServerFallback
 
 if TYPE_CHECKING:
     from hcloud.images import BoundImage

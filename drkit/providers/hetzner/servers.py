@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from drkit.common.errors import ProviderFailed
 from drkit.common.waiting import NotReady, wait_for
 from drkit.providers import first_boot, naming
+from drkit.providers.base import DesiredResources, DesiredServer, ProvisionedServer
 from drkit.providers.hetzner import server_types
 from drkit.providers.hetzner.cloud_api import (
     SOLD_OUT,
@@ -27,7 +28,6 @@ from drkit.providers.hetzner.shared_resources import (
     ensure_placement_group,
     ensure_ssh_key,
 )
-from drkit.providers.provider import DesiredResources, DesiredServer, ProvisionedServer
 
 if TYPE_CHECKING:
     from hcloud.load_balancers import BoundLoadBalancer

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
+from drkit.providers.base import ADOPTED, CREATED, DesiredNetwork, DesiredResources, ResourceResult, SshKey
 from drkit.providers.hetzner.cloud_api import (
     HetznerApi,
     HetznerResource,
@@ -17,7 +18,6 @@ from drkit.providers.hetzner.cloud_api import (
     kind_name,
     require_resource,
 )
-from drkit.providers.provider import ADOPTED, CREATED, DesiredNetwork, DesiredResources, ResourceResult, SshKey
 
 if TYPE_CHECKING:
     from hcloud.networks import BoundNetwork, NetworkRoute, NetworkSubnet

@@ -14,11 +14,11 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
 from drkit.common.progress import PlainReporter, Reporter
 from drkit.common.text_format import format_size
+from drkit.config import secrets
+from drkit.config.model import Config
 from drkit.providers import naming
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors, parsing_responses

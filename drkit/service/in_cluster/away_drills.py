@@ -14,12 +14,12 @@ from pathlib import Path
 
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.values import Timestamp, Value, to_document
 from drkit.common.waiting import NotReady, wait_for
+from drkit.config.model import Config
 from drkit.drill import history
-from drkit.drill.report.suite_report import SuiteResult
+from drkit.drill.report.suite import SuiteResult
 from drkit.service.in_cluster.chart_release import AWAY_DRILLS, ChartRelease
 from drkit.service.monitor.job_events import DRILLS, JobOutcome
 from drkit.service.schedule.job_queue import JobQueue

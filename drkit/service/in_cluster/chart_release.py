@@ -12,13 +12,13 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import DRKIT_LABELS, KubeClient, Object, get_if_exists, list_items
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import RequestLimits
-from drkit.cluster.views.pod_view import PodView
-from drkit.common.config.kubernetes_section import KubernetesConfig
-from drkit.common.config.model import Config
-from drkit.common.config.pod_config import UPDATE_HINT
+from drkit.cluster.views.pods import PodView
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.common.process import Completed
 from drkit.common.waiting import NotReady, wait_for
+from drkit.config.in_pod import UPDATE_HINT
+from drkit.config.kubernetes_section import KubernetesConfig
+from drkit.config.model import Config
 
 SERVICE = "service"
 AWAY_DRILLS = "drills-away"

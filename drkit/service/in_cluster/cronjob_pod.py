@@ -10,12 +10,12 @@ from pathlib import Path
 
 from drkit.cluster.kube.restore_record import query_restore_id
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import Config
-from drkit.common.config.pod_config import read_pod_setup
 from drkit.common.errors import SourceFailed
 from drkit.common.progress import Log, LogLevel
 from drkit.common.waiting import poll
+from drkit.config.in_pod import read_pod_setup
+from drkit.config.loader import load_config
+from drkit.config.model import Config
 from drkit.service.in_cluster.away_drills import hand_over_drills
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.event_spool import EventSpool

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from drkit.backup.escrow.collect_keys import canonical_config
-from drkit.common.config.loader import read_config_text, validate_config
-from drkit.common.config.pod_config import KEYS_DIRECTORY, PodSetup, for_pods, read_pod_setup
 from drkit.common.state_files import StateFile
 from drkit.common.values import Value
+from drkit.config.in_pod import KEYS_DIRECTORY, PodSetup, for_pods, read_pod_setup
+from drkit.config.loader import read_config_text, validate_config
+from drkit.escrow.collect_keys import canonical_config
 from drkit.service.monitor.status_facts import EscrowFacts
 
 ESCROW_KEY = "escrow.json"

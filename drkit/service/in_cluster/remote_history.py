@@ -9,17 +9,17 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from drkit.cluster.kube import fields
-from drkit.common.config.pod_config import UPDATE_HINT
 from drkit.common.errors import DrkitError, KubeRefused, PreflightFailed, SourceFailed
 from drkit.common.process import tail
 from drkit.common.progress import Reporter
 from drkit.common.values import Value, from_document
 from drkit.common.waiting import NotReady, wait_for
+from drkit.config.in_pod import UPDATE_HINT
 from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.status_facts import PointFacts
 from drkit.service.schedule.job_records import FinishedRun
-from drkit.service.schedule.schedule_overview import JobOverview, ScheduleOverview
+from drkit.service.schedule.overview import JobOverview, ScheduleOverview
 
 T = TypeVar("T")
 _POLL_SECONDS = 2.0

@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
+from drkit.config.model import Config
+from drkit.interfaces.continuous_archive import archive_until
 from drkit.service.in_cluster.away_drills import release_if_abandoned
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.service.in_cluster.cronjob_pod import wait_for_adoption
@@ -26,7 +27,6 @@ from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.service.schedule.run_jobs import create_context
 from drkit.sources.kinds import continuous_archives, release_unused
-from drkit.steps.continuous_archive import archive_until
 from drkit.vault.site import open_site
 
 _SUPERVISION_SECONDS = 30.0

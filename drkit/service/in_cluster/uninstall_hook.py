@@ -6,12 +6,12 @@ from pathlib import Path
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.restore_record import query_restore_id
-from drkit.common.config.loader import load_config
-from drkit.common.config.pod_config import own_component, read_pod_setup
 from drkit.common.errors import FaultFailed, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.waiting import NotReady, wait_for
-from drkit.drill.undo_drills import undo_drills
+from drkit.config.in_pod import own_component, read_pod_setup
+from drkit.config.loader import load_config
+from drkit.drill.revert import undo_drills
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.sources.kinds import KINDS

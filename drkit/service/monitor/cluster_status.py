@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from drkit.backup.recoverability import Recoverability, SourceStatus
 from drkit.backup.source_history import BackupHistory
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
+from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.service.monitor.status_facts import (
     CopyFacts,
     DrillFacts,
@@ -17,7 +17,7 @@ from drkit.service.monitor.status_facts import (
     RestoreFacts,
     VaultFacts,
 )
-from drkit.steps.continuous_archive import ContinuousStatus
+from drkit.verify.recoverability import Recoverability, SourceStatus
 
 SAFE, AT_RISK, WOULD_BE_LOST = VERDICTS = "safe", "at risk", "would be lost"
 VERDICT_BY_SEVERITY = {Severity.ERROR: AT_RISK, Severity.CRITICAL: WOULD_BE_LOST}

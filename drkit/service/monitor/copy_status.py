@@ -6,21 +6,21 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
-from drkit.backup.copy_run import sources_to_copy
-from drkit.backup.recoverability import longest_interval, max_age
-from drkit.common.config.copy_section import is_at_hetzner
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoSuchPoint
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import format_age, join_truncated
+from drkit.config.copy_section import is_at_hetzner
+from drkit.config.model import Config
+from drkit.copy.run import sources_to_copy
 from drkit.service.monitor.cluster_status import OVERDUE
 from drkit.service.monitor.status_facts import CopyFacts
-from drkit.vault.copies.copy_index import CopyIndex
-from drkit.vault.copies.stored_copy import StoredCopy
+from drkit.vault.base import VaultListing
+from drkit.vault.copies.index import CopyIndex
+from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points.catalog import Catalog, build_catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
-from drkit.vault.vault import VaultListing
+from drkit.verify.recoverability import longest_interval, max_age
 
 _UNSCHEDULED_SECONDS = 8 * 86400.0
 

@@ -7,18 +7,18 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 
-from drkit.backup.recoverability import DAY, longest_interval, max_age
 from drkit.common import state
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import SOURCE_GROUPS, Secret
 from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.findings import Finding
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import format_age
 from drkit.common.values import Timestamp, Value
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import SOURCE_GROUPS, Secret
 from drkit.service.monitor.job_events import BACKUP
 from drkit.vault.points.archive_names import slug
+from drkit.verify.recoverability import DAY, longest_interval, max_age
 
 NOTIFICATION = "notification"
 SWITCH = "dead man's switch"

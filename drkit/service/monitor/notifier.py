@@ -20,8 +20,6 @@ import urllib3
 from drkit.common import process, state
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.clock import Clock
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
@@ -33,6 +31,8 @@ from drkit.common.retries import (
     retry,
 )
 from drkit.common.state_files import StateFile
+from drkit.config import secrets
+from drkit.config.model import Config
 from drkit.service.monitor import alerts
 from drkit.service.monitor.alert_queue import UndeliveredAlerts, delete_undelivered, queue_undelivered, read_undelivered
 from drkit.service.monitor.alerts import (

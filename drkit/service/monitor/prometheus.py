@@ -14,8 +14,8 @@ from prometheus_client.registry import Collector
 
 from drkit.common import state
 from drkit.common.certificate_authorities import certificate_hint
-from drkit.common.config.job_sections import validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
+from drkit.config.job_sections import validate_gateway_url
 from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.gauges import build_samples
 

@@ -12,21 +12,14 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from drkit.backup.recoverability import (
-    DEEP_VERIFY_SECONDS,
-    INCOMPLETE,
-    LATE_SECONDS,
-    UNSCHEDULED_SECONDS,
-    UNSEALED,
-    max_age,
-)
 from drkit.backup.shrinkage import shrinkage_findings
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import WAL
 from drkit.common.findings import Finding, Severity, worst_severity
 from drkit.common.text_format import format_age
 from drkit.common.values import Ref
+from drkit.config.sections import WAL
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
+from drkit.interfaces.trial_restore import READ_NOT_RESTORED
 from drkit.restore.assess_plan import NO_REBUILD
 from drkit.service.monitor.cluster_status import (
     OVERDUE,
@@ -40,9 +33,16 @@ from drkit.service.monitor.cluster_status import (
 from drkit.service.monitor.copy_status import check_copies
 from drkit.service.monitor.job_events import DRILLS, REHEARSAL, WAL_LAG
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts
-from drkit.steps.trial_restore import READ_NOT_RESTORED
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import RESTORED
+from drkit.verify.recoverability import (
+    DEEP_VERIFY_SECONDS,
+    INCOMPLETE,
+    LATE_SECONDS,
+    UNSCHEDULED_SECONDS,
+    UNSEALED,
+    max_age,
+)
 
 _KEY_DIGEST_LENGTH = 12
 

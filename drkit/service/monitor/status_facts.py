@@ -7,16 +7,16 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from typing import Self
 
-from drkit.backup.known_problems import FailedTrial
-from drkit.backup.read_log import ReadCoverage
-from drkit.backup.recoverability import Recoverability
 from drkit.backup.source_history import BackupHistory
 from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
+from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.providers.hetzner.storage_box import StorageBox
-from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.points.descriptor import Shrinkage
+from drkit.verify.known_problems import FailedTrial
+from drkit.verify.read_log import ReadCoverage
+from drkit.verify.recoverability import Recoverability
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import state
-from drkit.common.config.model import Config
-from drkit.common.config.sections import VaultConfig
+from drkit.config.model import Config
+from drkit.config.sections import VaultConfig
 from drkit.vault.points.descriptor import SourceEntry
 
 _NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "fuse.glusterfs", "fuse.sshfs"})

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Self
 
 from drkit.common import process, progress, state
-from drkit.common.config.model import Config
 from drkit.common.progress import Log, LogLevel
+from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobOutcome
 from drkit.service.schedule.job_process import run_job_process
 from drkit.vault.points.archive_names import slug

@@ -8,14 +8,14 @@ import sys
 from pathlib import Path
 
 from drkit.common import process, state
-from drkit.common.config.model import Config
-from drkit.common.config.references import find_secret_references
-from drkit.common.config.secrets import ENVIRONMENT_FILE
-from drkit.common.config.sections import Secret
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter, TerminalReporter
 from drkit.common.waiting import poll
+from drkit.config.model import Config
+from drkit.config.references import find_secret_references
+from drkit.config.secrets import ENVIRONMENT_FILE
+from drkit.config.sections import Secret
 from drkit.providers.plugins import is_disposable
 from drkit.service.schedule.job_records import read_scheduler_facts
 from drkit.service.schedule.systemd_unit import generate_unit

@@ -6,15 +6,14 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from drkit.backup import recoverability
 from drkit.common import state
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, Interrupted
 from drkit.common.findings import Finding
 from drkit.common.progress import Log, LogLevel, TextLog
 from drkit.common.retries import Backoff
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
+from drkit.config.model import Config
 from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
 from drkit.service.schedule.job_queue import JobQueue, schedule_dir
@@ -29,6 +28,7 @@ from drkit.service.schedule.jobs import (
     next_due_time,
 )
 from drkit.vault.points import archive_names
+from drkit.verify import recoverability
 
 TRANSIENT_EXIT_CODES = frozenset({10, 11})
 """An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""

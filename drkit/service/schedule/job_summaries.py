@@ -11,7 +11,7 @@ from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common.errors import EXIT_CODES
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import format_size, printable
-from drkit.drill.report.suite_report import SKIPPED
+from drkit.drill.report.suite import SKIPPED
 from drkit.drill.verdict import PASSED
 from drkit.service.monitor import job_events
 from drkit.vault.points.descriptor import OK

@@ -19,11 +19,11 @@ from pathlib import Path
 
 from cronsim import CronSim
 
-from drkit.common.config.job_sections import JobConfig, ScheduleConfig
-from drkit.common.config.model import Config
-from drkit.common.config.sections import CLUSTER, DATABASES, WAL
-from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError, UsageError
+from drkit.config.job_sections import JobConfig, ScheduleConfig
+from drkit.config.model import Config
+from drkit.config.sections import CLUSTER, DATABASES, WAL
+from drkit.config.time_formats import load_time_zone
 from drkit.providers.plugins import installed_plugins
 from drkit.service.monitor.job_events import (
     BACKUP,

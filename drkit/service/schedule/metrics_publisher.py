@@ -6,8 +6,8 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from drkit.common.config.model import Config
 from drkit.common.progress import Log, LogLevel
+from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobEvent, JobOutcome
 from drkit.service.schedule.job_process import run_job_process
 

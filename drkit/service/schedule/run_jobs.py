@@ -10,10 +10,11 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import find_config, read_config_text
-from drkit.common.config.model import Config
+from drkit.common.config_location import find_config
 from drkit.common.errors import ConfigurationError, DrkitError
 from drkit.common.progress import JsonReporter, Log, LogLevel
+from drkit.config.loader import read_config_text
+from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobListener
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.archiver_process import supervise_wal_archiver

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from drkit.common import process, state
-from drkit.common.config.model import Config
-from drkit.common.config.secrets import ENVIRONMENT_FILE
+from drkit.config.model import Config
+from drkit.config.secrets import ENVIRONMENT_FILE
 from drkit.service.schedule.job_process import GRACE_SECONDS
 from drkit.service.schedule.jobs import require_jobs
 

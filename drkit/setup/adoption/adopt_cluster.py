@@ -13,34 +13,34 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from drkit.backup.backup_run import BackupRequest, backup
-from drkit.backup.escrow.bundle import Identity
-from drkit.backup.escrow.check_bundle import verify_bundle
-from drkit.backup.escrow.export_bundle import compare_escrow, last_export
-from drkit.backup.escrow.install_bundle import keep_opened_bundle
-from drkit.backup.escrow.renew_bundle import renew_bundle
-from drkit.backup.verify_run import VerifyRequest, verify
+from drkit.backup.run import BackupRequest, backup
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config, read_config_text
-from drkit.common.config.sections import source_names
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import Reporter, unexpected_error
 from drkit.common.text_format import join_truncated
-from drkit.restore.previous_restores import find_adoptable, find_conflicting, find_database_restore, read_previous
+from drkit.config.loader import load_config, read_config_text
+from drkit.config.sections import source_names
+from drkit.escrow.bundle import Identity
+from drkit.escrow.check_bundle import verify_bundle
+from drkit.escrow.export_bundle import compare_escrow, last_export
+from drkit.escrow.install_bundle import keep_opened_bundle
+from drkit.escrow.renew_bundle import renew_bundle
+from drkit.restore.previous_runs import find_adoptable, find_conflicting, find_database_restore, read_previous
 from drkit.restore.remaining_tasks import NOT_ADOPTED
+from drkit.restore.report import RestoreReport, build_report
 from drkit.restore.report_output import format_result, save_report
-from drkit.restore.restore_report import RestoreReport, build_report
 from drkit.service.monitor.notifier import Notifier
 from drkit.service.schedule.job_records import adoption_time
 from drkit.setup.adoption.stale_settings import find_stale_settings
 from drkit.setup.adoption.switch_config import switch_config
-from drkit.setup.setup_lock import lock_setup
+from drkit.setup.lock import lock_setup
 from drkit.setup.start_jobs import start_jobs
 from drkit.steps.restore_journal import RestoreHistory, open_journal, read_history
 from drkit.vault.points.archive_names import slug
 from drkit.vault.site import Site, open_site
+from drkit.verify.run import VerifyRequest, verify
 
 _LOCK_SECONDS = 600.0
 """A scheduled backup of the lost servers holds the vaults until all its connections have timed out."""

@@ -12,13 +12,13 @@ import psycopg
 
 from drkit.cluster.sql.connection import parse_dsn
 from drkit.common import state
-from drkit.common.config import secrets
-from drkit.common.config.loader import load_config, update_config
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DsnDatabase, Secret, Target, source_names
 from drkit.common.errors import ConfigurationError
+from drkit.config import secrets
+from drkit.config.loader import load_config, update_config
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase, Secret, Target, source_names
 from drkit.steps.restore_journal import RestoreHistory
-from drkit.steps.step_results import GivenUp
+from drkit.steps.results import GivenUp
 from drkit.vault.points.archive_names import slug
 
 

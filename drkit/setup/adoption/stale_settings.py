@@ -6,11 +6,11 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Target
-from drkit.common.config.setup_names import find_name_owner
 from drkit.common.findings import Finding, Severity
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import Target
+from drkit.config.setup_names import find_name_owner
 from drkit.providers.hetzner import project
 from drkit.setup.adoption.moved_databases import find_moved_databases
 from drkit.steps.restore_journal import RestoreHistory

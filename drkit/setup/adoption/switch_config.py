@@ -22,13 +22,13 @@ from drkit.cluster.kube.restore_record import read_restore_id
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import connect_node, is_port_open
 from drkit.common import state
-from drkit.common.config import loader
-from drkit.common.config.model import Config
-from drkit.common.config.references import KeyPath
-from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import DrkitError
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import join_host_port
+from drkit.config import loader
+from drkit.config.model import Config
+from drkit.config.references import KeyPath
+from drkit.config.sections import Server, SshConfig
 from drkit.restore.fencing import MovedTraffic
 from drkit.restore.new_servers import list_hosts, write_host_keys
 from drkit.setup.adoption.moved_databases import follow_lost_databases

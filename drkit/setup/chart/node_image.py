@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import IO
 
 from drkit import __version__
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process, state
-from drkit.common.config.loader import update_config
 from drkit.common.errors import NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.streams import Write, background_stream
 from drkit.common.values import Value
+from drkit.config.loader import update_config
 from drkit.service.in_cluster.chart_release import ChartRelease
 from drkit.vault.points import signing
 from drkit.vault.points.archive_names import slug

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from drkit.common.config.command_section import CommandSourceConfig
-from drkit.steps.source import Details
+from drkit.config.command_section import CommandSourceConfig
+from drkit.interfaces.source import Details
 
 
 class CommandDetails(Details):

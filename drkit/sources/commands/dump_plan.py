@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from drkit.common.values import Ref
+from drkit.interfaces.restorer import Restorer
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_step import LoadDump
 from drkit.sources.commands.presets import Preset, find_preset
-from drkit.sources.volumes.old_volumes import OldVolumes
-from drkit.sources.volumes.volume_plan import require_workload_copy
+from drkit.sources.volumes.plan import require_workload_copy
+from drkit.sources.volumes.survivors import OldVolumes
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import FROM_BACKUP
-from drkit.steps.restorer import Restorer
 from drkit.vault.points.descriptor import SourceEntry
 
 _DUMP_STAGES = {"": 1, "sqlite": 2}

@@ -7,11 +7,11 @@ from functools import partial
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, get_if_exists
-from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import PreflightFailed, PrerequisiteRefused, SourceFailed
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, poll, wait_for
+from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.script_report import compare_counts
 from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
@@ -19,11 +19,11 @@ from drkit.sources.objects.restore.field_managers import patch_keeping_managers
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
 from drkit.sources.objects.restore.suspend_workloads import awaited_sources, resume_patch
 from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
-from drkit.sources.volumes.volume_steps import claim_path
+from drkit.sources.volumes.steps import claim_path
+from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import FROM_BACKUP, RestoreMode
-from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall
-from drkit.steps.step_results import GivenUp, StepResult
+from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
 from drkit.vault.points.archive_reader import stream_archive

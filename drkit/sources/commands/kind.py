@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
-from drkit.common.config.model import Config
 from drkit.common.findings import Finding
-from drkit.sources.commands.details import CommandDetails
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
+from drkit.config.model import Config
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import (
     Counts,
     PointDifference,
     SourceKind,
@@ -22,11 +21,12 @@ from drkit.steps.source_kind import (
     diff_mappings,
     diff_value,
 )
+from drkit.sources.commands.details import CommandDetails
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.cluster.views.workload_views import WorkloadView
-    from drkit.steps.restorer import Restorer
+    from drkit.cluster.views.workloads import WorkloadView
+    from drkit.interfaces.restorer import Restorer
 
 
 class Commands(SourceKind[CommandDetails]):
@@ -41,7 +41,7 @@ class Commands(SourceKind[CommandDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.config.command_sources:
             return ()
-        from drkit.sources.commands.command_source import CommandSource, is_deleted
+        from drkit.sources.commands.source import CommandSource, is_deleted
 
         api = call.require_api("command_sources: running commands in pods")
         return [CommandSource(entry, api) for entry in call.config.command_sources if not is_deleted(entry, api)]
@@ -54,7 +54,7 @@ class Commands(SourceKind[CommandDetails]):
         return {dump.unit: dump.counts, "bytes": {"": entry.size}}
 
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.commands.command_source import check_command
+        from drkit.sources.commands.source import check_command
 
         return [CheckSpec(entry.source, partial(check_command, entry, api, config)) for entry in config.command_sources]
 

@@ -20,13 +20,13 @@ from drkit.common.sandbox import scratch_space
 from drkit.common.streams import PipeReader, TeeReader
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.common.waiting import poll
-from drkit.sources.commands.command_output import public_command_output
+from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.dump_readers import count_records
+from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import find_preset
 from drkit.sources.commands.scratch_programs import ScratchCommand, ScratchPrograms, find_programs, program_directories
 from drkit.sources.commands.script_report import ScriptReport, compare_counts
-from drkit.steps.source_kind import VerifyCall
 from drkit.vault.points.archive_reader import stream_archive
 
 _READY = re.compile(r"ready for connections|Waiting for connections|[Rr]eady to accept")

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import IO, Self
 
 from drkit.common import process
-from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.sandbox import docker_client
-from drkit.common.sandbox.sandbox_command import Sandbox, find_sandbox
+from drkit.common.sandbox.command import Sandbox, find_sandbox
 from drkit.common.sandbox.scratch_space import ROOM_HINT, can_enter
+from drkit.config.model import Config
 from drkit.sources.commands.details import CommandDetails
 from drkit.sources.commands.presets import SERVERS
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from drkit.cluster.views.workload_views import ContainerView, WorkloadView
-from drkit.common.config.sections import source_matches
+from drkit.cluster.views.workloads import ContainerView, WorkloadView
+from drkit.config.sections import source_matches
+from drkit.interfaces.source_kind import SourceSuggestion
 from drkit.sources.commands.presets import preset_for_image, repository
-from drkit.steps.source_kind import SourceSuggestion
 
 _SQLITE_FILES: Final = {
     "vaultwarden/server": "/data/db.sqlite3",

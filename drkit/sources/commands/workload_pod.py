@@ -14,17 +14,17 @@ from typing import Any, Literal
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed
 from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.common.tar import TarInput
+from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands import dump_readers
-from drkit.sources.commands.command_output import public_command_output
 from drkit.sources.commands.details import CommandDetails
+from drkit.sources.commands.output import public_command_output
 from drkit.sources.commands.presets import PRESETS, SERVERS, Preset, find_preset, preset_for_image
 from drkit.sources.commands.script_report import ScriptReport
 from drkit.sources.commands.server_options import server_options
-from drkit.sources.volumes.volume_claims import pod_claims
+from drkit.sources.volumes.claims import pod_claims
 
 _BLOCK = 256 * 1024
 _MAX_REPORT_BYTES = 16 * 1024 * 1024

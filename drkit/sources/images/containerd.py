@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader, Write

@@ -6,14 +6,14 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings
 from drkit.sources.images.details import ImageDetails
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings
 from drkit.vault.points.descriptor import SourceEntry
 
 if TYPE_CHECKING:
-    from drkit.steps.restorer import Restorer
+    from drkit.interfaces.restorer import Restorer
 
 
 class Images(SourceKind[ImageDetails]):
@@ -25,7 +25,7 @@ class Images(SourceKind[ImageDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if call.api is None:
             return ()
-        from drkit.sources.images.image_source import ImageSource
+        from drkit.sources.images.source import ImageSource
 
         return [ImageSource(call.api, call.nodes, call.config.images, vaults=call.config.cluster.vaults)]
 
@@ -56,6 +56,6 @@ class Images(SourceKind[ImageDetails]):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.images.image_steps import ImageRestorer
+        from drkit.sources.images.steps import ImageRestorer
 
         return ImageRestorer()

@@ -14,18 +14,18 @@ from drkit.cluster import node_pools
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.node import Node
-from drkit.common.config import secrets
-from drkit.common.config.sections import ClusterConfig
+from drkit.cluster.nodes.base import Node
 from drkit.common.errors import DrkitError, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.config import secrets
+from drkit.config.sections import ClusterConfig
+from drkit.interfaces.source import SourceStream
 from drkit.providers.hetzner import project
 from drkit.sources.k3s.details import TopologyDetails
-from drkit.sources.volumes.volume_claims import CLAIMS, VOLUMES, affinity_hosts, find_network_volumes, node_names
-from drkit.steps.source import SourceStream
+from drkit.sources.volumes.claims import CLAIMS, VOLUMES, affinity_hosts, find_network_volumes, node_names
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 FORMAT = 1
 _MAX_WORKERS = 16

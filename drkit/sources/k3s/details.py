@@ -6,8 +6,8 @@ from typing import ClassVar
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.common.values import Timestamp
+from drkit.interfaces.source import Details
 from drkit.sources.postgres.details import DumpDetails
-from drkit.steps.source import Details
 
 ETCD_HOST = "etcd-host"
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.cluster.nodes.base import MAX_FILE_BYTES
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput, TarWriter, read_tar
 

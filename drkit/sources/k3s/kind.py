@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.k3s import DatastoreType
 from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
 from drkit.common.findings import Finding
+from drkit.config.model import Config
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
 from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdHostDetails, ServerFilesDetails, TopologyDetails
 from drkit.sources.postgres.kind import Databases
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import PointDifference, SourceKind, VerifyCall, diff_mappings, diff_value
+from drkit.vault.base import Vault
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
-from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
-    from drkit.steps.restorer import Restorer
+    from drkit.interfaces.restorer import Restorer
 
 
 class Datastore(SourceKind[DatastoreDetails]):
@@ -33,7 +33,7 @@ class Datastore(SourceKind[DatastoreDetails]):
         config = call.config
         if not config.cluster.is_configured:
             return ()
-        from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+        from drkit.sources.k3s.datastore.source import DatastoreSource
 
         label = archive_names.new_point_id(SystemClock().now())
         source = DatastoreSource(call.servers, label, tuple(config.postgresql.bin_dirs), vaults=config.cluster.vaults)
@@ -43,7 +43,7 @@ class Datastore(SourceKind[DatastoreDetails]):
         return [self.name] if config.cluster.is_configured else []
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
-        from drkit.sources.k3s.datastore.datastore_source import fingerprint_datastore
+        from drkit.sources.k3s.datastore.source import fingerprint_datastore
 
         datastore = self.details.of(call.entry).datastore
         if datastore is DatastoreType.POSTGRESQL:
@@ -139,7 +139,7 @@ class EtcdHosts(_HostFiles):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.etcd_hosts:
             return ()
-        from drkit.sources.k3s.etcd_hosts.etcd_host_source import EtcdHostSource
+        from drkit.sources.k3s.etcd_hosts.source import EtcdHostSource
 
         return [EtcdHostSource(host, vaults=call.config.cluster.vaults) for host in call.etcd_hosts]
 

@@ -13,20 +13,20 @@ from typing import Any
 from drkit.cluster import k3s, node_pools
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.nodes import local_firewall
-from drkit.cluster.nodes.node import MAX_FILE_BYTES, Node
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.nodes.base import MAX_FILE_BYTES, Node
+from drkit.cluster.views.nodes import NodeView
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.common.tar import TarEntry
+from drkit.interfaces.source import SourceStream
 from drkit.sources.k3s import file_archive, referenced_files
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.network.tailscale import find_login
-from drkit.steps.source import SourceStream
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 _TIMEOUT_SECONDS = 60.0
@@ -180,8 +180,8 @@ class _K3sConfigFiles:
         try:
             for path, mode, content in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
                 if mode:
-                    self._modes[path] = int(mode, 8) & 0o777
                     self.contents[path] = base64.b64decode(content)
+                    self._modes[path] = int(mode, 8) & 0o777
                 else:
                     self._too_large.add(path)
         except ValueError as error:

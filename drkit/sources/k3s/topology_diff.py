@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from drkit.common.disclosure.hidden_values import HIDDEN
-from drkit.steps.source_kind import PointDifference, diff_mappings
+from drkit.interfaces.source_kind import PointDifference, diff_mappings
+from drkit.vault.base import Vault
 from drkit.vault.points import archive_reader
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 IDENTIFYING_FIELDS = ("name", "key", "type", "id")
 """List entries are matched by the first of these fields that is present and unique in all entries."""

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from drkit.common.config.model import Config
 from drkit.common.findings import Finding
+from drkit.config.model import Config
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import Counts, ItemState, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.sources.objects.details import ExportDetails
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import Counts, ItemState, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
-from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
-    from drkit.steps.object_rehearsal import ObjectRehearsal
-    from drkit.steps.restorer import Restorer
+    from drkit.interfaces.object_rehearsal import ObjectRehearsal
+    from drkit.interfaces.restorer import Restorer
 
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
 
@@ -33,7 +33,7 @@ class Manifests(SourceKind[ExportDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if call.api is None:
             return ()
-        from drkit.sources.objects.objects_source import ManifestsSource
+        from drkit.sources.objects.source import ManifestsSource
 
         return [ManifestsSource(call.api, vaults=call.config.cluster.vaults)]
 
@@ -78,6 +78,6 @@ class Manifests(SourceKind[ExportDetails]):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.objects.restore.object_plan import ObjectRestorer
+        from drkit.sources.objects.restore.plan import ObjectRestorer
 
         return ObjectRestorer()

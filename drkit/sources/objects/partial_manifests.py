@@ -14,11 +14,11 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import EarlierExport, ExportDetails
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource
-from drkit.vault.vault import Vault
 
 _Item = TypeVar("_Item")
 

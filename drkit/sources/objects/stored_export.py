@@ -16,15 +16,15 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
 from drkit.common.yaml_writer import dump_yaml
+from drkit.interfaces.source_kind import ItemState, PointDifference, VerifyCall
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects
 from drkit.sources.objects.restore.apply_object import object_digest
-from drkit.sources.objects.restore.object_selection import NO_NAMESPACE, ObjectSelector, parse_selector, select_objects
-from drkit.steps.source_kind import ItemState, PointDifference, VerifyCall
+from drkit.sources.objects.restore.selection import NO_NAMESPACE, ObjectSelector, parse_selector, select_objects
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 _MAX_SHOWN = 20
 

@@ -22,12 +22,12 @@ from drkit.common.errors import KubeRefused
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
+from drkit.interfaces.object_rehearsal import CHANGED_OBJECT, LOST_PATCH, REMOVED_API
 from drkit.sources.objects.read_export import restorable_objects
 from drkit.sources.objects.restore.apply_object import with_type_meta
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.sources.objects.restore.object_selection import client_entries, managed_reason
 from drkit.sources.objects.restore.readiness import read_k3s_components
-from drkit.steps.object_rehearsal import CHANGED_OBJECT, LOST_PATCH, REMOVED_API
+from drkit.sources.objects.restore.selection import client_entries, managed_reason
 
 _MAX_LISTED = 3
 

@@ -12,11 +12,10 @@ from typing import Any
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance, Role
 from drkit.cluster.kube.api import KubeClient
-from drkit.cluster.sql.sql_session import ManagedSession, StatementFailed, indicates_server_loss
+from drkit.cluster.sql.session import ManagedSession, StatementFailed, indicates_server_loss
 from drkit.common import process
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
+from drkit.common.isolated_work import run_isolated
 from drkit.common.retries import (
     INTERRUPTION,
     retry,
@@ -24,12 +23,14 @@ from drkit.common.retries import (
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
 from drkit.common.watchdog import Watchdog
+from drkit.config.model import Config
+from drkit.config.sections import DATABASES, CnpgDatabase
+from drkit.interfaces.source import Source, SourceStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.dump import DatabaseDump
-from drkit.steps.source import Source, SourceStream, run_isolated
 
 _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4

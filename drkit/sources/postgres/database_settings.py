@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from drkit.cluster.sql.sql_session import SqlSession
+from drkit.cluster.sql.session import SqlSession
 from drkit.sources.postgres.dump_format import python_codec
 from drkit.sources.postgres.role_script import MAX_SETTING_BYTES
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, NamedTuple
 
-from drkit.common.config.sections import DATABASES
 from drkit.common.values import Value
-from drkit.steps.source import Details
+from drkit.config.sections import DATABASES
+from drkit.interfaces.source import Details
 from drkit.vault.points.descriptor import SourceTraits
 
 DATABASE_TRAITS = SourceTraits(group=DATABASES, snapshot_at_start=True, removable=True, listed_through=("manifests",))

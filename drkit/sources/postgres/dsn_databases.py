@@ -11,18 +11,18 @@ from threading import Event
 from typing import Any
 
 from drkit.cluster.sql.connection import Dsn, ServerAddress, parse_dsn
-from drkit.cluster.sql.sql_session import indicates_closed_port, indicates_server_loss
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
-from drkit.common.config.sections import DsnDatabase
+from drkit.cluster.sql.session import indicates_closed_port, indicates_server_loss
 from drkit.common.errors import ConfigurationError, SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase
+from drkit.interfaces.source import Source, SourceStream, UnavailableSource
 from drkit.sources.postgres import dump, roles
 from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.role_script import RoleDump
-from drkit.steps.source import Source, SourceStream, UnavailableSource
 
 
 @contextmanager

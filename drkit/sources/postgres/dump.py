@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.redaction import public_messages
+from drkit.cluster.sql.session import (
     DEADLOCK,
     LOCK_NOT_AVAILABLE,
     SERIALIZATION_FAILURE,
@@ -25,7 +26,6 @@ from drkit.cluster.sql.sql_session import (
     RowTotals,
     StatementFailed,
 )
-from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe

@@ -12,7 +12,7 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, 
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from drkit.cluster.sql.sql_session import RowTotals
+from drkit.cluster.sql.session import RowTotals
 
 PRE_DATA = 2
 DATA = 3

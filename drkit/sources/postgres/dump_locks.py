@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.cluster.sql.sql_session import SqlSession
+from drkit.cluster.sql.session import SqlSession
 
 _TABLES_PER_LOCK = 500
 _QUALIFIED_NAME = "format('%I.%I', n.nspname, c.relname)"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, split_identifiers
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, split_identifiers
 from drkit.sources.postgres.details import DumpDetails, ExtensionUse
 
 # A default, a check or an index can be left out. A column type, a parent table or a generated column cannot.

@@ -10,16 +10,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 
 from drkit.cluster import cnpg
-from drkit.cluster.sql.sql_session import SqlSession, StatementFailed, quote_identifier
+from drkit.cluster.sql.session import SqlSession, StatementFailed, quote_identifier
 from drkit.common import process, shutdown
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.common.waiting import poll
+from drkit.interfaces.source import Source, UnavailableSource
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.postgres.dsn_databases import DatabaseSource
 from drkit.sources.postgres.system_catalog import FINAL_SETTINGS, READ_ONLY
-from drkit.steps.source import Source, UnavailableSource
 
 _Database = DatabaseSource | CnpgDatabaseSource
 

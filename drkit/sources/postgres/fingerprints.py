@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.session import (
     ManagedSession,
     RowTotals,
     SqlSession,

@@ -9,16 +9,15 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
-from drkit.common.config.model import Config
-from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.findings import Finding
 from drkit.common.progress import Reporter
 from drkit.common.values import Ref
-from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
-from drkit.steps.continuous_archive import ContinuousArchive
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
+from drkit.config.model import Config
+from drkit.config.sections import CnpgDatabase, DsnDatabase
+from drkit.interfaces.continuous_archive import ContinuousArchive
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import (
     Counts,
     ItemState,
     PointDifference,
@@ -27,14 +26,15 @@ from drkit.steps.source_kind import (
     diff_mappings,
     diff_value,
 )
+from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS, DumpDetails, GlobalsDetails
+from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.site import Site
-from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
+    from drkit.interfaces.restorer import Restorer
+    from drkit.steps.base import RecoveryStep
     from drkit.steps.request import RestoreRequest
-    from drkit.steps.restorer import Restorer
-    from drkit.steps.step import RecoveryStep
 
 _CLOCK_TOLERANCE_SECONDS = 120
 
@@ -74,8 +74,8 @@ class Databases(SourceKind[DumpDetails]):
     def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:
         if not site.config.wal_databases:
             return None
-        from drkit.sources.postgres.wal.wal_archive import WalArchive
-        from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
+        from drkit.sources.postgres.wal.archive import WalArchive
+        from drkit.sources.postgres.wal.maintenance import ContinuousWal
 
         return ContinuousWal(WalArchive(site.config, site.vaults, reporter))
 
@@ -112,12 +112,12 @@ class Databases(SourceKind[DumpDetails]):
         }
 
     def checks(self, config: Config) -> Sequence[CheckSpec]:
-        from drkit.sources.postgres.postgres_checks import database_checks, replication_checks, scratch_checks
+        from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
 
         return [*database_checks(config), *replication_checks(config), *scratch_checks(config)]
 
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.postgres.postgres_checks import cnpg_checks
+        from drkit.sources.postgres.checks import cnpg_checks
 
         return cnpg_checks(config, api)
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from drkit.cluster.sql.sql_session import quote_literal, try_statement
-from drkit.cluster.sql.sql_text import public_reason
+from drkit.cluster.sql.redaction import public_reason
+from drkit.cluster.sql.session import quote_literal, try_statement
 from drkit.common.errors import PreflightFailed, VerificationFailed
 from drkit.common.findings import Finding
+from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.verify_dump import restored_database, roles_major, verify_roles
-from drkit.steps.source_kind import VerifyCall
 
 _FUNCTIONS = """select p.oid::regprocedure::text, format('select %s(%s)', l.lanvalidator::regproc, p.oid)
   from pg_proc p join pg_language l on l.oid = p.prolang

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn, libpq_environment
-from drkit.cluster.sql.sql_text import public_messages
+from drkit.cluster.sql.redaction import public_messages
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres import system_catalog

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal
 from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.system_catalog import parse_list_setting

@@ -14,9 +14,9 @@ from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import StoredDump
 from drkit.sources.postgres.role_script import MAX_SCRIPT_BYTES
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import checked_blocks, stream_archive
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 _UNPACK_SECONDS = 6 * 3600.0
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from drkit.cluster.sql.sql_session import SqlSession, StatementFailed, quote_identifier, quote_literal
+from drkit.cluster.sql.session import SqlSession, StatementFailed, quote_identifier, quote_literal
 from drkit.sources.postgres.database_settings import read_stored_settings
 from drkit.sources.postgres.details import PUBLIC_PROPERTIES
 from drkit.sources.postgres.extensions import installed_versions

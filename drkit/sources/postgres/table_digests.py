@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from drkit.cluster.sql.sql_session import RowTotals, order_by_name, split_identifiers
+from drkit.cluster.sql.session import RowTotals, order_by_name, split_identifiers
 from drkit.sources.postgres.details import TableFingerprint
 
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)

@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import IO, TYPE_CHECKING, Any
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
-from drkit.cluster.sql.sql_session import INVALID_PARAMETER_VALUE, StatementFailed, quote_identifier, try_statement
-from drkit.cluster.sql.sql_text import public_reason
+from drkit.cluster.sql.redaction import public_reason
+from drkit.cluster.sql.session import INVALID_PARAMETER_VALUE, StatementFailed, quote_identifier, try_statement
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.findings import Finding, Severity
@@ -18,20 +18,20 @@ from drkit.common.process import PipedProcess
 from drkit.common.progress import Task
 from drkit.common.sandbox.scratch_space import require_room
 from drkit.common.text_format import first_lines
+from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
-from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
+from drkit.sources.postgres.load.run import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.scratch import start
 from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.postgres.stored_dump import read_globals, unpack_dump
-from drkit.steps.source_kind import VerifyCall
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import checked_blocks
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
     import psycopg

@@ -28,8 +28,8 @@ from drkit.sources.volumes import agent
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, encode_frame, read_frames
 from drkit.sources.volumes.repository_routes import LocalRoute, Route
 from drkit.vault import guard
+from drkit.vault.base import STALL_SECONDS
 from drkit.vault.borg import BorgVault
-from drkit.vault.vault import STALL_SECONDS
 
 R = TypeVar("R", bound=Value)
 _POLL_SECONDS = 0.2

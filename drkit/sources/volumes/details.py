@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.steps.source import Details
+from drkit.interfaces.source import Details
 
 
 class VolumeDetails(Details):

@@ -10,16 +10,15 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.check_runner import CheckSpec
-from drkit.common.config.model import Config
 from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
 from drkit.common.progress import Task
 from drkit.common.text_format import format_size, printable_name
 from drkit.common.values import Ref
-from drkit.sources.volumes.details import VolumeDetails
-from drkit.steps.source import Source
-from drkit.steps.source_discovery import DiscoveryCall
-from drkit.steps.source_kind import (
+from drkit.config.model import Config
+from drkit.interfaces.source import Source
+from drkit.interfaces.source_discovery import DiscoveryCall
+from drkit.interfaces.source_kind import (
     Counts,
     ItemState,
     ListedFile,
@@ -30,12 +29,13 @@ from drkit.steps.source_kind import (
     VerifyCall,
     diff_value,
 )
+from drkit.sources.volumes.details import VolumeDetails
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits, UncoveredVolume
-from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
-    from drkit.steps.restorer import Restorer
+    from drkit.interfaces.restorer import Restorer
 
 _END_OF_YEAR_9999 = 253_402_300_799
 
@@ -53,7 +53,7 @@ class Volumes(SourceKind[VolumeDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.config.volumes:
             return ()
-        from drkit.sources.volumes.volume_source import volume_sources
+        from drkit.sources.volumes.source import volume_sources
 
         nodes = {node.name: node for node in call.nodes}
         return volume_sources(call.config.volumes, call.require_api("volumes: backing up volumes"), nodes.get)
@@ -61,7 +61,7 @@ class Volumes(SourceKind[VolumeDetails]):
     def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> Sequence[UncoveredVolume]:
         if call.api is None:
             return ()
-        from drkit.sources.volumes.volume_source import list_uncovered_volumes
+        from drkit.sources.volumes.source import list_uncovered_volumes
 
         return [
             volume
@@ -74,13 +74,13 @@ class Volumes(SourceKind[VolumeDetails]):
         return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
 
     def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.volumes.volume_checks import check_borg, check_volumes
+        from drkit.sources.volumes.checks import check_borg, check_volumes
 
         checks = {self.name: check_volumes, "Borg for volumes": check_borg} if config.volumes else {}
         return [CheckSpec(name, partial(check, config, api)) for name, check in checks.items()]
 
     def install_programs(self, config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterable[str]:
-        from drkit.sources.volumes.volume_checks import offer_borg
+        from drkit.sources.volumes.checks import offer_borg
 
         return offer_borg(config, api, ask) if config.volumes else ()
 
@@ -94,7 +94,7 @@ class Volumes(SourceKind[VolumeDetails]):
         return ()
 
     def read(self, vault: Vault, entry: SourceEntry, task: Task) -> None:
-        from drkit.sources.volumes.volume_files import read_archive
+        from drkit.sources.volumes.files import read_archive
 
         stream_archive(vault, entry, discard)
         read_archive(vault, entry, task)
@@ -102,14 +102,14 @@ class Volumes(SourceKind[VolumeDetails]):
     def read_share(
         self, vault: Vault, entries: Sequence[SourceEntry], share: RepositoryShare, task: Task
     ) -> ShareResult:
-        from drkit.sources.volumes.volume_files import read_share
+        from drkit.sources.volumes.files import read_share
 
         return read_share(vault, entries, share, task)
 
     def export_repository(
         self, vault: Vault, entry: SourceEntry, write: Callable[[str, bytes], None], task: Task
     ) -> None:
-        from drkit.sources.volumes.volume_files import export_repository
+        from drkit.sources.volumes.files import export_repository
 
         export_repository(vault, entry, write, task)
 
@@ -120,7 +120,7 @@ class Volumes(SourceKind[VolumeDetails]):
                 yield f"left out by {reason}: {', '.join(names)}"
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
-        from drkit.sources.volumes.volume_files import is_within, list_volume_files
+        from drkit.sources.volumes.files import is_within, list_volume_files
 
         return [
             ListedFile(
@@ -134,7 +134,7 @@ class Volumes(SourceKind[VolumeDetails]):
         ]
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
-        from drkit.sources.volumes.volume_files import list_volume_files
+        from drkit.sources.volumes.files import list_volume_files
 
         return {
             f"{entry.name}:{printable_name(file.name)}": ItemState(format_size(file.size), file.digest)
@@ -148,7 +148,7 @@ class Volumes(SourceKind[VolumeDetails]):
     def diff_archives(
         self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]
     ) -> Iterable[PointDifference]:
-        from drkit.sources.volumes.volume_files import diff_files
+        from drkit.sources.volumes.files import diff_files
 
         return diff_files(old, new, vaults)
 
@@ -157,6 +157,6 @@ class Volumes(SourceKind[VolumeDetails]):
 
     @property
     def restorer(self) -> Restorer:
-        from drkit.sources.volumes.volume_plan import VolumeRestorer
+        from drkit.sources.volumes.plan import VolumeRestorer
 
         return VolumeRestorer()

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.nodes.node import Node
 from drkit.common import process, watchdog
-from drkit.common.config.model import Config
 from drkit.common.errors import HostKeyError, SourceFailed, VaultUnreachable
 from drkit.common.values import Value
-from drkit.sources.volumes import volume_job
+from drkit.config.model import Config
+from drkit.sources.volumes import job as volume_job
 from drkit.sources.volumes.agent_session import AgentHost, AgentTask, run_agent
+from drkit.sources.volumes.claims import VolumeDirectory
 from drkit.sources.volumes.repository_routes import DirectRoute, LocalRoute, RelayedRoute
-from drkit.sources.volumes.volume_claims import VolumeDirectory
 from drkit.vault.borg import BorgVault
 
 R = TypeVar("R", bound=Value)

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from drkit.common import host_keys, process
-from drkit.common.config.sections import VaultSsh
+from drkit.cluster import host_keys
+from drkit.common import process
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
+from drkit.config.sections import VaultSsh
 from drkit.sources.volumes.agent.protocol import BLOCK_BYTES, Message, RepositoryAccess
 from drkit.vault import borg_command, borg_locks
 from drkit.vault.borg import BORG, BorgVault
@@ -136,8 +137,8 @@ class RelayedRoute(Route):
 
     def disconnect(self) -> None:
         if connection := self._connection:
-            self._connection = None
             self._server_log = connection.close()
+            self._connection = None
 
     def explain(self, status: int, log: str) -> DrkitError:
         self.disconnect()

@@ -20,8 +20,6 @@ from urllib.parse import urlsplit
 
 from drkit.common import process, watchdog
 from drkit.common.certificate_authorities import certificate_hint
-from drkit.common.config import secrets
-from drkit.common.config.copy_section import CopyConfig
 from drkit.common.errors import (
     DrkitError,
     NoRepository,
@@ -40,6 +38,8 @@ from drkit.common.retries import (
     while_unreachable,
 )
 from drkit.common.text_format import printable, shorten
+from drkit.config import secrets
+from drkit.config.copy_section import CopyConfig
 
 _COMPLIANCE = "COMPLIANCE"
 """The mode of a lock that no account can lift."""

@@ -11,14 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import PreflightFailed, VaultLocked, VerificationFailed
 from drkit.common.progress import Reporter, Task
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import format_size
+from drkit.config.sections import VaultSsh
 from drkit.vault.borg import BorgVault
-from drkit.vault.copies.copy_index import PASSPHRASE_FILE, Pieces
-from drkit.vault.copies.stored_copy import StoredCopy
+from drkit.vault.copies.index import PASSPHRASE_FILE, Pieces
+from drkit.vault.copies.stored import StoredCopy
 
 _downloaded: dict[str, BorgVault] = {}
 _one_at_a_time = threading.Lock()

@@ -15,19 +15,19 @@ from functools import partial
 from typing import cast
 
 from drkit.common import process
-from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VaultLocked
 from drkit.common.progress import PlainReporter, Reporter
+from drkit.config.model import Config
+from drkit.vault.base import Archive, ConfiguredVaults, Vault, VaultReader
 from drkit.vault.borg import BorgVault
 from drkit.vault.copies.copied_repository import download_repository
-from drkit.vault.copies.copy_index import CopiedArchive, CopyIndex, Pieces
-from drkit.vault.copies.stored_copy import StoredCopy
+from drkit.vault.copies.index import CopiedArchive, CopyIndex, Pieces
+from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.points.signing import Verifier
-from drkit.vault.vault import Archive, ConfiguredVaults, Vault, VaultReader
 
 _BLOCK = 256 * 1024
 

@@ -14,10 +14,10 @@ from datetime import datetime
 from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Timestamp, Value, to_document
+from drkit.vault.base import Vault, VaultListing
 from drkit.vault.points import archive_names
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
-from drkit.vault.vault import Vault, VaultListing
 
 ROLLBACK_PREFIX = "rollback-"
 

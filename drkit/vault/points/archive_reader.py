@@ -14,8 +14,8 @@ from typing import Any
 from drkit.common import watchdog
 from drkit.common.errors import NoSuchPoint, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.common.progress import Task
+from drkit.vault.base import Vault, VaultReader
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault, VaultReader
 
 _BLOCK_BYTES = 256 * 1024
 """Small enough that the allocator reuses the memory: with 1 MiB each block costs a page fault for every page."""

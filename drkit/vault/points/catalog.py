@@ -12,9 +12,10 @@ from datetime import datetime
 from itertools import chain
 
 from drkit.common import process, state
-from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.state_files import StateFile
+from drkit.config.sections import CLUSTER
+from drkit.vault.base import Archive, Vault, VaultListing
 from drkit.vault.points import accepted_losses, archive_names, descriptor_cache
 from drkit.vault.points.descriptor import (
     MAX_DESCRIPTOR_BYTES,
@@ -24,9 +25,8 @@ from drkit.vault.points.descriptor import (
     decode_summary,
     decode_verification,
 )
-from drkit.vault.points.point import Point, fallback_message, regular_points
+from drkit.vault.points.model import Point, fallback_message, regular_points
 from drkit.vault.points.signing import Verifier
-from drkit.vault.vault import Archive, Vault, VaultListing
 
 _BLOCK = 1024 * 1024
 

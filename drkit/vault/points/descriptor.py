@@ -16,9 +16,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
-from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.common.values import Timestamp, Value, to_document
+from drkit.config.sections import CLUSTER, DATABASES
 from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
 
 FORMAT = 2

@@ -8,7 +8,7 @@ from pathlib import Path
 from cryptography.fernet import Fernet, InvalidToken
 
 from drkit.common import state
-from drkit.vault.vault import Vault
+from drkit.vault.base import Vault
 
 
 def write(vault: Vault, archive_id: str, text: bytes) -> None:

@@ -16,17 +16,17 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.common.state_files import StateFile
 from drkit.common.values import Value
+from drkit.config.sections import RetentionPolicy
+from drkit.vault.base import Archive, Vault, VaultListing
 from drkit.vault.local_state import record_path
 from drkit.vault.points import accepted_losses, archive_names, retention
 from drkit.vault.points.catalog import Catalog, build_catalog
-from drkit.vault.points.point import Point, regular_points
+from drkit.vault.points.model import Point, regular_points
 from drkit.vault.points.selection import SelectedSource, is_selected
 from drkit.vault.points.signing import Verifier
-from drkit.vault.vault import Archive, Vault, VaultListing
 
 MISSING = "is missing"
 REPLACED = "was replaced"

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from itertools import groupby
 
-from drkit.common.config.sections import SOURCE_GROUPS, RetentionPolicy
-from drkit.vault.points.point import Point, regular_points, superseded_points
+from drkit.config.sections import SOURCE_GROUPS, RetentionPolicy
+from drkit.vault.points.model import Point, regular_points, superseded_points
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
 _KEEP_BEFORE_UNDO = timedelta(days=14)

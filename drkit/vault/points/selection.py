@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.config.sections import DATABASES
+from drkit.vault.base import unconfigured_vault_error
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import Point, regular_points
-from drkit.vault.vault import unconfigured_vault_error
+from drkit.vault.points.model import Point, regular_points
 
 _BY_THAT_TIME = "by that time"
 _TIMES_HINT = "list the times of all backups: drkit points"

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from drkit.common import state
-from drkit.common.config import secrets
-from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
+from drkit.config import secrets
+from drkit.config.model import Config
 
 _PREFIX = "ed25519:"
 _DELEGATION = "Delegation: "

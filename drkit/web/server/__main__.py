@@ -22,7 +22,7 @@ def main(settings: dict[str, Any]) -> None:
     listener = _listen(settings["web"])
     if settings.get("has_own_container"):  # most pods never get a visitor, and the imports take 70 MB
         select.select([listener], [], [])
-    from drkit.web.server.wsgi_server import prepare_server  # noqa: PLC0415 - see above
+    from drkit.web.server.wsgi import prepare_server  # noqa: PLC0415 - see above
 
     try:
         server = prepare_server(listener, settings)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import drkit
 from drkit.audit.runbook_pages import runbook_directory
-from drkit.common.sandbox.sandbox_supervisor import allow_list, forbid_new_privileges, landlock_version, restrict_paths
+from drkit.common.sandbox.supervisor import allow_list, forbid_new_privileges, landlock_version, restrict_paths
 from drkit.common.seccomp import ALLOW, ERRNO, SeccompFilter
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 

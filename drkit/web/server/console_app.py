@@ -16,7 +16,7 @@ from drkit.web.mailbox import Mailbox
 from drkit.web.server import login
 from drkit.web.server.page_view import PageView
 from drkit.web.server.routes import routes
-from drkit.web.server.server_settings import ServerSettings
+from drkit.web.server.settings import ServerSettings
 
 _POLICY: Final = (
     "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src 'self'; "

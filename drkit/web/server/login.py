@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from drkit.common import state
-from drkit.common.config.web_section import WebProxyConfig
+from drkit.config.web_section import WebProxyConfig
 from drkit.service.schedule.console_supervisor import ConsoleDirectory
 
 LINK_SECONDS = 900.0

@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 import flask
 from werkzeug.wrappers import Response
 
-from drkit.audit import audit_report
+from drkit.audit import report as audit_report
 from drkit.audit.runbook_pages import render_printable_page
 from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
@@ -20,13 +20,13 @@ from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.restore import report_output
 from drkit.service.monitor.status_report import render_status_html
 from drkit.web.console_request import ConsoleRequest
-from drkit.web.pages.browse_page import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem
-from drkit.web.pages.drills_page import ListDrills, ShowDrill
-from drkit.web.pages.jobs_page import ListJobs, ShowJobLog, StartJobs
-from drkit.web.pages.plan_page import ListChoices, PlanRestore
-from drkit.web.pages.report_pages import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
-from drkit.web.pages.restores_page import ListRestores, ShowRestore
-from drkit.web.pages.time_line_page import LANES, ShowTimeLine
+from drkit.web.pages.browse import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem
+from drkit.web.pages.drills import ListDrills, ShowDrill
+from drkit.web.pages.jobs import ListJobs, ShowJobLog, StartJobs
+from drkit.web.pages.plan import ListChoices, PlanRestore
+from drkit.web.pages.reports import ListRunbooks, ShowAudit, ShowRunbook, ShowStatus
+from drkit.web.pages.restores import ListRestores, ShowRestore
+from drkit.web.pages.time_line import LANES, ShowTimeLine
 from drkit.web.server.page_view import PageView
 
 Q = TypeVar("Q", bound=ConsoleRequest[Any])

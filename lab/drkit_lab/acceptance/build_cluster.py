@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any
 
 from drkit.cluster import k3s
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.host_keys import write_known_hosts
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import K3sInstallation, SshConfig
 from drkit.common.errors import RestoreFailed
-from drkit.common.host_keys import write_known_hosts
 from drkit.common.redaction import register_secret
 from drkit.common.waiting import NotReady, wait_for
-from drkit.providers.provider import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedServer
+from drkit.config.sections import K3sInstallation, SshConfig
+from drkit.providers.base import SERVER, SSH_PORT, DesiredResources, Provider, ProvisionedServer
 from drkit.restore.provision import wait_for_addresses, wait_for_ssh
 from drkit.restore.traffic_cutover import unhealthy_targets
 from drkit.sources.k3s.restore import install_k3s

@@ -10,11 +10,7 @@ from hcloud.networks import NetworkSubnet
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.providers import naming
-from drkit.providers.hetzner import firewall_rules, server_types
-from drkit.providers.hetzner.cloud_api import HetznerApi
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.hetzner.project import COLLECTIONS
-from drkit.providers.provider import (
+from drkit.providers.base import (
     AGENT,
     SERVER,
     DesiredLoadBalancer,
@@ -23,6 +19,10 @@ from drkit.providers.provider import (
     DesiredServer,
     SshKey,
 )
+from drkit.providers.hetzner import firewall_rules, server_types
+from drkit.providers.hetzner.cloud_api import HetznerApi
+from drkit.providers.hetzner.project import COLLECTIONS
+from drkit.providers.hetzner.provider import HetznerProvider
 
 RUN = "acceptance"
 """The value of drkit's label on what the run builds."""

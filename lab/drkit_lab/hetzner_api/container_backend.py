@@ -18,7 +18,7 @@ from ruamel.yaml.error import YAMLError
 from drkit.common.errors import DrkitError
 from drkit.common.progress import Reporter
 from drkit.providers.naming import original_name
-from drkit_lab import containers, routing_config, running_lab
+from drkit_lab import containers, routing_config, running
 from drkit_lab.containers import RUNNING
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.generated_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, ContainerFile, LabFiles
@@ -72,28 +72,28 @@ class ContainerBackend:
 
     def reserve(self, name: str) -> ReservedAddresses:
         with self._lock, _translate_docker_errors():
-            container = running_lab.find_member(self._engine, self._lab, name)
+            container = running.find_member(self._engine, self._lab, name)
             if container is not None and container.name not in self._names.values():
-                address = running_lab.container_address(container, self._lab)
+                address = running.container_address(container, self._lab)
             else:
-                address = running_lab.find_free_address(self._engine, self._lab, *self._reserved)
+                address = running.find_free_address(self._engine, self._lab, *self._reserved)
                 self._reserved.add(address)
         return ReservedAddresses(address, address)
 
     def create(self, spec: BackendServerSpec) -> None:
         with _translate_docker_errors():
-            container = running_lab.find_member(self._engine, self._lab, spec.name)
-            if container is None or running_lab.container_address(container, self._lab) != spec.addresses.public:
-                container = running_lab.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
+            container = running.find_member(self._engine, self._lab, spec.name)
+            if container is None or running.container_address(container, self._lab) != spec.addresses.public:
+                container = running.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
             self._names[spec.id] = str(container.name)
 
     def start(self, server_id: int) -> None:
         with _translate_docker_errors():
-            running_lab.power_on(self._container(server_id))
+            running.power_on(self._container(server_id))
 
     def stop(self, server_id: int) -> None:
         with _translate_docker_errors():
-            running_lab.cut_power(self._container(server_id))
+            running.cut_power(self._container(server_id))
 
     def rename(self, server_id: int, name: str) -> None:
         with _translate_docker_errors():
@@ -107,7 +107,7 @@ class ContainerBackend:
             if server_id not in self._names:
                 return
             container = self._container(server_id)
-            self._reserved.discard(running_lab.container_address(container, self._lab))
+            self._reserved.discard(running.container_address(container, self._lab))
             volumes = [mount["Name"] for mount in container.attrs["Mounts"] if mount["Type"] == "volume"]
             container.remove(force=True, v=True)
             for name in volumes:
@@ -119,19 +119,19 @@ class ContainerBackend:
     ) -> None:
         with _translate_docker_errors():
             container = self._ensure_balancer(balancer_id, address)
-            current = running_lab.read_balancer(container)
+            current = running.read_balancer(container)
             ids = self._target_ids[balancer_id] = {self._target_name(target): target for target in targets}
             by_name = {name: targets[target] for name, target in ids.items()}
             desired = replace(current, services=tuple(services), targets=by_name)
             if desired != current:
-                running_lab.update_balancer(container, desired)
+                running.update_balancer(container, desired)
 
     def remove_balancer(self, balancer_id: int) -> None:
         """Remove a load balancer. The lab's own load balancer only loses its targets."""
         with _translate_docker_errors():
             container = self._container(balancer_id)
             if container.name == self._lab.first(ContainerRole.BALANCER).name:
-                running_lab.update_balancer(container, replace(running_lab.read_balancer(container), targets={}))
+                running.update_balancer(container, replace(running.read_balancer(container), targets={}))
             else:
                 container.remove(force=True, v=True)
             del self._names[balancer_id]
@@ -140,20 +140,20 @@ class ContainerBackend:
         if balancer_id not in self._names:
             return {}
         with _translate_docker_errors():
-            by_target = running_lab.read_health(self._container(balancer_id))
+            by_target = running.read_health(self._container(balancer_id))
         ids = self._target_ids.get(balancer_id, {})
         return {(ids[name], port): healthy for (name, port), healthy in by_target.items() if name in ids}
 
     def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
         with _translate_docker_errors():
             dns = self._engine.containers.get(self._lab.first(ContainerRole.DNS).name)
-            running_lab.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
+            running.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
 
     def _container(self, resource_id: int) -> Container:
         return self._engine.containers.get(self._names[resource_id])
 
-    def _extra_node(self, spec: BackendServerSpec) -> running_lab.ExtraNode:
-        return running_lab.ExtraNode(
+    def _extra_node(self, spec: BackendServerSpec) -> running.ExtraNode:
+        return running.ExtraNode(
             member=spec.name,
             volume_id=f"{self._backend_id}-{spec.id}",
             authorized_keys=spec.authorized_keys,
@@ -246,9 +246,9 @@ def serve_lab_api(
         PreflightFailed: the lab does not exist.
         DrkitError: the lab's containers cannot be imported.
     """
-    lab = running_lab.require_lab(engine, name)
+    lab = running.require_lab(engine, name)
     with serve_api(ContainerBackend(engine, lab, reporter, images), token) as api:
-        import_lab(api.project, engine, lab, running_lab.list_restored_nodes(engine, lab) if with_restored else {})
+        import_lab(api.project, engine, lab, running.list_restored_nodes(engine, lab) if with_restored else {})
         yield api
 
 
@@ -273,7 +273,7 @@ def import_lab(
         server_ids = {}
         roles = {node.member: node.role for node in lab.nodes}
         for member in dict.fromkeys((*roles, *restored)):
-            container = running_lab.find_member(engine, lab, member)
+            container = running.find_member(engine, lab, member)
             if container is None:
                 continue
             body = {
@@ -296,10 +296,8 @@ def import_lab(
 
 def _ingress_members(engine: DockerClient, lab: LabTopology, restored: Mapping[str, Container]) -> list[str]:
     """Return the restored nodes that have the traffic, or else the lab's own."""
-    addresses = running_lab.read_balancer(
-        engine.containers.get(lab.first(ContainerRole.BALANCER).name)
-    ).targets.values()
-    serving = [name for name, node in restored.items() if running_lab.container_address(node, lab) in addresses]
+    addresses = running.read_balancer(engine.containers.get(lab.first(ContainerRole.BALANCER).name)).targets.values()
+    serving = [name for name, node in restored.items() if running.container_address(node, lab) in addresses]
     return serving or [node.member for node in lab.ingress]
 
 
@@ -319,7 +317,7 @@ def _import_balancer(
                 **asdict(service.check),
             },
         }
-        for service in running_lab.read_balancer(engine.containers.get(spec.name)).services
+        for service in running.read_balancer(engine.containers.get(spec.name)).services
     ]
     body = {
         "name": spec.member,
@@ -336,7 +334,7 @@ def _import_balancer(
 def _import_zone(project: SimulatedProject, engine: DockerClient, lab: LabTopology) -> None:
     zone = add_zone(project, lab.zone)
     add_zone(project, "secondary.example", mode="secondary")
-    state = running_lab.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
+    state = running.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
     for name, values in state.records.items():
         if name.endswith(f".{lab.zone}"):
             label = name.removesuffix(f".{lab.zone}")

@@ -20,14 +20,14 @@ from drkit.cluster.kube import fields, kubeconfig
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
-from drkit.cluster.views.cluster_view import ClusterView
+from drkit.cluster.views.cluster import ClusterView
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.waiting import poll
 from drkit.drill import cluster_health
-from drkit_lab import containers, docker_engine, releases, routing_config, running_lab
+from drkit_lab import containers, docker_engine, releases, routing_config, running
 from drkit_lab.generated_files import TOKEN, ContainerFile, LabFiles
 from drkit_lab.image_build import image_exists
 from drkit_lab.topology import ContainerRole, LabTopology
@@ -272,8 +272,8 @@ def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     load_balancer = lab.first(ContainerRole.BALANCER)
     records = {site.host(lab.zone): [load_balancer.address] for site in SITES}
     dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
-    current = running_lab.read_dns(dns)
-    running_lab.update_dns(dns, replace(current, records={**current.records, **records}))
+    current = running.read_dns(dns)
+    running.update_dns(dns, replace(current, records={**current.records, **records}))
     haproxy = engine.containers.get(load_balancer.name)
     for service in routing_config.INGRESS_SERVICES:
         for node in lab.ingress:

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from drkit.audit import audit_report
-from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit import report
 from drkit.audit.collect_snapshot import _with_ingress_certificates
 from drkit.audit.k3s_servers import parse_certificates
-from drkit.audit.run_audit import evaluate_snapshot
+from drkit.audit.run import evaluate_snapshot
+from drkit.audit.snapshot import AuditSnapshot
 from drkit.cluster.kube.client import connect
-from drkit.cluster.views.network_views import IngressView
+from drkit.cluster.views.network import IngressView
 from drkit.common.clock import SystemClock
 from drkit.common.values import to_document
 from tests.support.audit.reference_cluster import reference
@@ -112,5 +112,5 @@ def test_expiring_certificates_are_reported_with_their_location(site: ClusterSit
 def test_every_format_shows_the_limitations() -> None:
     audit = evaluate_snapshot(AuditSnapshot(taken=in_days(0), limitations=("k3s-s1: connection refused",)), "docfast")
     assert to_document(audit)["limitations"] == list(audit.limitations)
-    assert f"  {audit.limitations[0]}" in list(audit_report.render_text(audit))
-    assert audit.limitations[0] in audit_report.render_html(audit)
+    assert f"  {audit.limitations[0]}" in list(report.render_text(audit))
+    assert audit.limitations[0] in report.render_html(audit)

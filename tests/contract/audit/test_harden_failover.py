@@ -18,18 +18,18 @@ from typer.testing import CliRunner
 
 from bench import failover
 from drkit.audit.failover import machine_settings, rollout
-from drkit.audit.failover.failover_drills import SCENARIOS, STALL
-from drkit.audit.failover.failover_report import FailoverReport
+from drkit.audit.failover.drills import SCENARIOS, STALL
+from drkit.audit.failover.report import FailoverReport
 from drkit.cli.main import app
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.views.cluster_view import ClusterView
+from drkit.cluster.views.cluster import ClusterView
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import update_config
-from drkit.common.config.sections import SshConfig
+from drkit.config.loader import update_config
+from drkit.config.sections import SshConfig
 from drkit.drill.baseline import AcceptedOutages, DrillBaseline, baseline_file
 from drkit.drill.cluster_health import HEALTH_VIEWS, find_problems
 from drkit.drill.pod_spread import read_spread, restore_spread
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import serve_api
 from tests.support import ROOT
 from tests.support.hetzner.hetzner_memory import MemoryBackend

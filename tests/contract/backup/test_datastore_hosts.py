@@ -11,7 +11,7 @@ import pytest
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.sources.k3s.datastore.external_datastores import tunnel_to_postgresql
+from drkit.sources.k3s.datastore.external import tunnel_to_postgresql
 from drkit_lab.postgres import LabPostgres
 
 

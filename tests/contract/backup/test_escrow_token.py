@@ -6,10 +6,10 @@ import io
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from drkit.backup.escrow.collect_keys import token_from_backup
-from drkit.common.config import loader
-from drkit.common.config.model import Config
 from drkit.common.tar import TarEntry, TarWriter
+from drkit.config import loader
+from drkit.config.model import Config
+from drkit.escrow.collect_keys import token_from_backup
 from drkit.vault.points.descriptor import encode_descriptor, encode_summary
 from tests.support import builders
 from tests.support.builders import NOON, source

@@ -10,8 +10,8 @@ import pytest
 from drkit.cluster.k3s import CONFIG
 from drkit.cluster.nodes.datastore_type import inspect_server
 from drkit.common.errors import SourceFailed
-from drkit.sources.k3s.datastore.datastore_source import SNAPSHOT_SECONDS, ServerFailures
-from drkit.sources.k3s.datastore.embedded_datastores import snapshot_embedded_etcd
+from drkit.sources.k3s.datastore.embedded import snapshot_embedded_etcd
+from drkit.sources.k3s.datastore.source import SNAPSHOT_SECONDS, ServerFailures
 from tests.support.k3s.directory_node import DirectoryNode
 
 DATABASE = "/var/lib/rancher/k3s/server/db"

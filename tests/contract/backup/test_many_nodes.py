@@ -13,10 +13,10 @@ import pytest
 from drkit.backup.open_sources import PARALLEL_READS
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
 from drkit.common.streams import MemoryStream
+from drkit.config.sections import SshConfig
+from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.k3s.kind import ServerFiles
-from drkit.steps.source_discovery import DiscoveryCall
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.k3s.hetzner_k3s import POOL, autoscaler_objects
 from tests.support.kube.api_server import DEPLOYMENTS, resource

@@ -13,12 +13,9 @@ from typing import Any, NoReturn, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.known_problems import known_problems
 from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
-from drkit.common.config.model import Config
-from drkit.common.config.sections import RetentionPolicy, Secret, VaultConfig
 from drkit.common.errors import (
     NoRepository,
     NoSuchPoint,
@@ -28,13 +25,16 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.streams import MemoryStream
+from drkit.config.model import Config
+from drkit.config.sections import RetentionPolicy, Secret, VaultConfig
+from drkit.vault.base import ArchiveInput, StoredArchive, VaultReader
 from drkit.vault.points import catalog
 from drkit.vault.points.archive_names import DESCRIPTOR
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
+from drkit.verify.known_problems import known_problems
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Secret, VaultConfig
+from drkit.config.model import Config
+from drkit.config.sections import Secret, VaultConfig
 from drkit.vault.points import catalog
 from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.recoverability import assess_recoverability
 from drkit.common.clock import SystemClock
-from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
+from drkit.config.sections import RetentionPolicy
 from drkit.restore.extract_files import extract_sources
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
@@ -21,6 +20,7 @@ from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
+from drkit.verify.recoverability import assess_recoverability
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
 from tests.support.restore.step_runner import StepRunner, make_backups, make_plan

@@ -9,11 +9,10 @@ from typing import NoReturn
 
 import pytest
 
-from drkit.backup.known_problems import update_known_problems
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
+from drkit.config.sections import RetentionPolicy
 from drkit.service.monitor.cluster_status import (
     ClusterStatus,
 )
@@ -22,6 +21,7 @@ from drkit.service.read_status import gather_facts
 from drkit.vault.points import catalog
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
+from drkit.verify.known_problems import update_known_problems
 from tests.contract.backup.test_multiple_vaults import Source, Vaults
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 

@@ -27,10 +27,10 @@ from drkit.common.errors import (
     VaultUnreachable,
 )
 from drkit.common.streams import background_stream
+from drkit.vault.base import StoredFiles
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from drkit.vault.vault import StoredFiles
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault

@@ -19,8 +19,8 @@ from drkit.cluster.nodes.datastore_type import ServerInspection
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
-from drkit.sources.k3s.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
-from drkit.steps.source_kind import compare_fingerprints
+from drkit.interfaces.source_kind import compare_fingerprints
+from drkit.sources.k3s.datastore.embedded import copy_sqlite, fingerprint_sqlite
 
 TOKEN = "K10" + "a" * 64 + "::server:secret"
 TABLE = """

@@ -14,10 +14,10 @@ from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.read_status import gather_facts
+from drkit.vault.base import VaultReader
 from drkit.vault.points import catalog, retention
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
-from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault

@@ -13,7 +13,7 @@ import pytest
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import to_document
 from drkit.drill import history
-from drkit.drill.report.suite_report import SKIPPED, SkippedScenario, SuiteResult
+from drkit.drill.report.suite import SKIPPED, SkippedScenario, SuiteResult
 from drkit.drill.verdict import Verdict
 from drkit.service.in_cluster import away_drills
 from drkit.service.in_cluster.away_drills import DrillHandover, DrillReturn

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from drkit.common.config import secrets
-from drkit.common.config.loader import load_config, update_config
-from drkit.common.config.model import Config
-from drkit.common.config.pod_config import KEYS_DIRECTORY, SETUP_KEY
-from drkit.common.config.references import find_secret_references
-from drkit.common.config.sections import Secret, Server
 from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.config import secrets
+from drkit.config.in_pod import KEYS_DIRECTORY, SETUP_KEY
+from drkit.config.loader import load_config, update_config
+from drkit.config.model import Config
+from drkit.config.references import find_secret_references
+from drkit.config.sections import Secret, Server
 from drkit.service.monitor.status_assessment import check_escrow_facts
 from drkit.service.read_status import read_escrow_facts
 from drkit.service.schedule.jobs import configured_jobs

@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from drkit import __version__
-from drkit.common.config.job_sections import ScheduleConfig
-from drkit.common.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
-from drkit.common.config.model import Config
+from drkit.config.job_sections import ScheduleConfig
+from drkit.config.kubernetes_section import STATE_CLAIM, KubernetesConfig
+from drkit.config.model import Config
 from drkit.service.in_cluster.published_escrow import ESCROW_KEY
 from drkit.service.schedule.jobs import configured_jobs
 from drkit.setup.config_file import render_config

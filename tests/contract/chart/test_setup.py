@@ -15,14 +15,14 @@ import pytest
 from drkit import __version__
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.restorable import RESTORE_RECORD
-from drkit.common.config.loader import ABSENT, load_config, update_config
-from drkit.common.config.pod_config import DATABASES_SIGNING_KEY, KEYS_DIRECTORY, SETUP_KEY
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
+from drkit.config.in_pod import DATABASES_SIGNING_KEY, KEYS_DIRECTORY, SETUP_KEY
+from drkit.config.loader import ABSENT, load_config, update_config
 from drkit.service.in_cluster import cronjob_pod
 from drkit.service.in_cluster.chart_release import ChartRelease
-from drkit.setup.chart import chart_values
-from drkit.setup.chart.chart_secrets import GROUPS, update_secrets
+from drkit.setup.chart import values
 from drkit.setup.chart.node_image import describe_archive
+from drkit.setup.chart.secrets import GROUPS, update_secrets
 from drkit.vault.points import signing
 from tests.support.chart import PODS, SECRETS, Installation
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, resource
@@ -125,8 +125,8 @@ def test_namespaces_and_ports_that_helm_cannot_see_are_added(machine: Installati
         (machine.directory / f"{name}.url").write_text(url)
     databases = [{"cnpg": "named/db"}, *({"name": name, "dsn": {"file": f"{name}.url"}} for name in "ab")]
     update_config(machine.file, {("databases",): databases, ("notify", "urls"): [{"file": "bot.url"}]})
-    assert list(chart_values.add_chart_settings(machine.file)) == ["the pods may read the databases in found, named"]
-    assert list(chart_values.add_chart_settings(machine.file)) == []
+    assert list(values.add_chart_settings(machine.file)) == ["the pods may read the databases in found, named"]
+    assert list(values.add_chart_settings(machine.file)) == []
     settings = load_config(machine.file).kubernetes
     assert settings
     assert (settings.database_namespaces, settings.ports) == (["found", "named"], [5432, 6432, 8443])
@@ -146,7 +146,7 @@ def test_configuration_unusable_in_pods_is_rejected(
 ) -> None:
     update_config(machine.file, {key: value})
     with pytest.raises(ConfigurationError, match=message):
-        chart_values.enable_chart(machine.file)
+        values.enable_chart(machine.file)
 
 
 @pytest.mark.parametrize(
@@ -163,9 +163,9 @@ def test_values_that_helm_would_read_differently_are_refused(tmp_path: Path, tex
     (file := tmp_path / "drkit.yaml").write_text(text)
     if where:
         with pytest.raises(ConfigurationError, match=f"yaml: {where}: Helm would read"):
-            list(chart_values.link_values(file, tmp_path))
+            list(values.link_values(file, tmp_path))
     else:
-        assert list(chart_values.link_values(file, tmp_path))
+        assert list(values.link_values(file, tmp_path))
     assert (tmp_path / "values.yaml").exists() is not bool(where)
 
 
@@ -174,12 +174,12 @@ def test_link_replaces_only_a_broken_link(tmp_path: Path) -> None:
     link = tmp_path / "values.yaml"
     file.write_text("a: 1")
     link.symlink_to("removed")
-    assert [len(list(chart_values.link_values(file, tmp_path))) for _ in range(2)] == [1, 0]
+    assert [len(list(values.link_values(file, tmp_path))) for _ in range(2)] == [1, 0]
     assert link.resolve() == file
     link.unlink()
     link.write_text("of another chart")
     with pytest.raises(ConfigurationError, match="is not drkit's"):
-        list(chart_values.link_values(file, tmp_path))
+        list(values.link_values(file, tmp_path))
     assert link.read_text() == "of another chart"
 
 
@@ -187,7 +187,7 @@ def test_link_to_a_relative_path_works_from_another_directory(tmp_path: Path, mo
     monkeypatch.chdir(tmp_path)
     Path("drkit.yaml").write_text("a: 1")
     Path("clone").mkdir()
-    list(chart_values.link_values(Path("drkit.yaml"), Path("clone")))
+    list(values.link_values(Path("drkit.yaml"), Path("clone")))
     assert Path("clone/values.yaml").read_text() == "a: 1"
 
 

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from drkit.cli.main import app
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
 from tests.support.site import DRKIT, Site
 from tests.support.terminal import Answers, converse
 

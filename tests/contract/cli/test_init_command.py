@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node

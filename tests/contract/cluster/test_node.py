@@ -15,8 +15,8 @@ import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode, connect_node, is_local_address
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
+from drkit.config.sections import SshConfig
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.support.processes import command_line, descendants

@@ -194,7 +194,7 @@ def test_command_after_an_unnoticed_reboot_reconnects(host: BorgServer, node: Ss
 def test_timed_out_command_does_not_start_later(
     host: BorgServer, node: SshNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.cluster.nodes.node._TERMINATE_SECONDS", 0.1)
+    monkeypatch.setattr("drkit.cluster.nodes.base._TERMINATE_SECONDS", 0.1)
     configure(host, "LogLevel VERBOSE")
     shell(node, "true")
     with (

@@ -244,7 +244,7 @@ def test_interruption_before_the_first_entry_is_reported_as_such(
         record.touch()
         raise Interrupted("interrupted")
 
-    monkeypatch.setattr("drkit.drill.run_drill.run_phases", interrupt)
+    monkeypatch.setattr("drkit.drill.run.run_phases", interrupt)
     cluster.write_scenario()
     options = ["--config", str(cluster.directory / "drkit.yaml"), "--force", "backup-age"]
     result = CliRunner().invoke(app, ["drill", "run", "page-lost", *options])

@@ -14,7 +14,7 @@ import pytest
 from drkit.common.values import Ref
 from drkit.drill import record
 from drkit.drill.judge.outage_breakdown import SYNC_REP
-from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.probes.database import DATABASE
 from drkit.drill.wait_events import sample_wait_events
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit_lab import postgres as lab_postgres

@@ -9,7 +9,7 @@ import pytest
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit_lab.image_build import ensure_node
 from tests.support.lab.machine import NAME, Machine, boot_machine
 

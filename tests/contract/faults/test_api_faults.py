@@ -14,10 +14,10 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
 from drkit.drill import inject_faults
-from drkit.drill.faults import api_faults
-from drkit.drill.faults.api_faults import ANNOTATION
+from drkit.drill.faults import kubernetes_api
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.kubernetes_api import ANNOTATION
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
@@ -209,8 +209,8 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     monkeypatch.setattr(
         "drkit.common.waiting.time", SimpleNamespace(monotonic=count_attempts)
     )  # one second per attempt
-    monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 3)
-    monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(kubernetes_api, "_DRAIN_SECONDS", 3)
+    monkeypatch.setattr(kubernetes_api, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
@@ -224,7 +224,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
 def test_drain_stops_evicting_after_revert_timer_fires(
     api: MemoryApi, context: FaultContext, revert_timer: FakeRevertTimer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(kubernetes_api, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     api.on_request = lambda path: setattr(revert_timer, "waiting", "eviction" not in path and revert_timer.waiting)
     fault = inject_faults.create_fault(DRAIN, context)

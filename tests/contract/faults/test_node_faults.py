@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 import pytest
 
 from drkit.drill import inject_faults
+from drkit.drill.faults.base import Fault, FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.fault import Fault, FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Injection

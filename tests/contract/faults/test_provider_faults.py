@@ -15,18 +15,18 @@ from typing import ClassVar, NoReturn
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.views.node_view import NodeView
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, ProviderFailed
 from drkit.drill import inject_faults
 from drkit.drill.faults import revert_timer
+from drkit.drill.faults.base import Fault, FaultAssessment, FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
 from drkit.drill.faults.revert_watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_file
 from drkit.drill.preconditions import find_mismatched_servers
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.providers.factory import create_power_control
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.power import HetznerPower
 from drkit.providers.power_control import ProviderRevert
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
@@ -152,11 +152,11 @@ class ProviderFaultSuite(FaultSuite):
         script = (
             "import sys, time\n"
             "from drkit.drill import inject_faults as factory\n"
-            "from drkit.drill.faults.fault import FaultContext\n"
+            "from drkit.drill.faults.base import FaultContext\n"
             "from drkit.drill.faults.revert_watchdog import LocalWatchdog\n"
             "from drkit.drill.resolved_scenario import Injection\n"
             "from drkit.common.progress import PlainReporter\n"
-            "from drkit.providers.hetzner.hetzner_power import HetznerPower\n"
+            "from drkit.providers.hetzner.power import HetznerPower\n"
             "power = HetznerPower(sys.stdin.readline().strip(), sys.argv[1], PlainReporter(), pause=0.01)\n"
             "means = FaultContext(sys.argv[3], 'of-the-test', {}, power=power, watchdog=LocalWatchdog())\n"
             "fault = factory.create_fault(Injection(fault=sys.argv[2], target='k3s-w1', after=0, duration=1), means)\n"

@@ -12,13 +12,13 @@ import pytest
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import PreflightFailed
+from drkit.config.sections import SshConfig
 from drkit.drill import inject_faults
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.faults.revert_watchdog import HostWatchdog
 from drkit.drill.resolved_scenario import Injection
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, SHORT
 from tests.contract.faults.conftest import RUN

@@ -22,9 +22,9 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours]
 _DRILL = """
 import json, os, signal, sys
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
+from drkit.config.sections import SshConfig
 from drkit.drill import inject_faults as factory
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())
 node = SshNode(given["name"], given["address"], SshConfig(**given["ssh"]))

@@ -17,7 +17,7 @@ import pytest
 
 from drkit.drill.faults import revert_watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
@@ -32,11 +32,11 @@ pytestmark = pytest.mark.slow
 _DRILL = """
 import os, signal, sys, threading
 from drkit.drill import inject_faults as factory
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.faults.revert_watchdog import LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.common.progress import PlainReporter
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.power import HetznerPower
 token, endpoint, run, cluster, hit, last = sys.stdin.readline().split()
 power = HetznerPower(token, endpoint, PlainReporter(), pause=0.01)
 fault = factory.create_fault(Injection(fault="power-off", target=hit, after=0, duration=1),

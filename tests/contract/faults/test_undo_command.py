@@ -13,10 +13,10 @@ from drkit.cli.main import app
 from drkit.cluster.kube import transport
 from drkit.common.errors import ClusterBusy
 from drkit.drill import inject_faults
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.resolved_scenario import Injection
-from drkit.drill.undo_drills import lock_drills
-from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.drill.revert import lock_drills
+from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes

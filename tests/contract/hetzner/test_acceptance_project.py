@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import RestoreFailed
+from drkit.providers.base import DesiredResources, Provider
 from drkit.providers.hetzner.cloud_api import HetznerApi
-from drkit.providers.provider import DesiredResources, Provider
 from drkit_lab.acceptance import __main__ as command
-from drkit_lab.acceptance import acceptance_run, empty_project
+from drkit_lab.acceptance import empty_project
+from drkit_lab.acceptance import run as acceptance_run
 from drkit_lab.acceptance.cluster_software import Components
 from drkit_lab.acceptance.empty_project import AcceptanceProject, ServerOrder
 from drkit_lab.hetzner_api import product_catalog

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.providers.hetzner.hetzner_power import HetznerPower
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.base import DesiredResources, ProvisionedServer
+from drkit.providers.hetzner.power import HetznerPower
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.provider import DesiredResources, ProvisionedServer
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores
 from drkit_lab.hetzner_api.error_responses import RequestFault

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.hetzner.test_api_rules import create_first_server, find_resource
 from tests.support.hetzner.hetzner_memory import MemoryBackend

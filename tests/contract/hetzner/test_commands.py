@@ -15,10 +15,10 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.check_runner import run_check
 from drkit.common.clock import format_timestamp
-from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
+from drkit.config.model import Config
 from drkit.providers.hetzner import storage_box
-from drkit.setup.checks import hetzner_checks
+from drkit.setup.checks import hetzner
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import signing
 from drkit_lab.hetzner_api.error_responses import FailedAction
@@ -108,7 +108,7 @@ def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Pat
 def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str, message: str) -> None:
     """The settings of the target are checked even without a topology."""
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
-    (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), targets={"new": target | change}))
+    (check,) = hetzner.availability_checks(config(str(tmp_path / "vault"), targets={"new": target | change}))
     result = run_check(check)
     assert (result.severity, message in result.message) == (status, True), result.message
 
@@ -121,8 +121,8 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     box = storage_box.connect(api.token).client.storage_boxes.get_by_id(raw["id"])
     box.create_subaccount(home_directory="k3s", password="A-password-0f-the-test", access_settings=access)
     url = "ssh://u2-sub1@u2-sub1.your-storagebox.de:23/./drkit"
-    assert run_check(hetzner_checks.storage_box_checks(config(url, {}))[0]).severity == "skipped"
-    check = hetzner_checks.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
+    assert run_check(hetzner.storage_box_checks(config(url, {}))[0]).severity == "skipped"
+    check = hetzner.storage_box_checks(config(url, {}, cluster={"token": READER}))[0]
     assert run_check(check).severity == "ok"
     raw.update(snapshot_plan=None, protection={"delete": False})
     (account,) = api.project.subaccounts[raw["id"]].values()
@@ -131,13 +131,13 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     assert result.severity == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
         assert message in result.message
-    assert "has no Storage Box" in run_check(hetzner_checks.storage_box_checks(config())[0]).message
+    assert "has no Storage Box" in run_check(hetzner.storage_box_checks(config())[0]).message
 
 
 def test_prune_token_on_the_backup_machine(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check warns only where both the signing key and the write token can be read."""
     add_storage_box(api.project, username="u1")
-    check = hetzner_checks.storage_box_checks(config())[0]
+    check = hetzner.storage_box_checks(config())[0]
     assert "prune_token" not in run_check(check).message
     signing.load_or_create_signer(config(), may_create=True)
     assert "prune_token" in run_check(check).message

@@ -10,9 +10,9 @@ import pytest
 
 from drkit.cluster.nodes import local_firewall
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.base import DesiredResources, ProvisionedServer
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.provider import DesiredResources, ProvisionedServer
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore import firewall_steps

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
+from drkit.cluster.host_keys import write_known_hosts
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
-from drkit.common.host_keys import write_known_hosts
+from drkit.config.sections import SshConfig
 from drkit.providers import first_boot, naming
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host

@@ -8,8 +8,8 @@ import pytest
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import ADOPTED, CREATED
+from drkit.providers.base import ADOPTED, CREATED
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend

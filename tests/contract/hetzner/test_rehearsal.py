@@ -14,11 +14,11 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.clock import format_timestamp
-from drkit.common.config.model import Config
 from drkit.common.state_files import Journal
+from drkit.config.model import Config
 from drkit.providers import naming
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import REMOVED, RETAINED, DesiredResources
+from drkit.providers.base import REMOVED, RETAINED, DesiredResources
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.rehearsals import reap_restores, reap_target
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry

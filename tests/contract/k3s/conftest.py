@@ -14,7 +14,7 @@ from drkit.common.progress import PlainReporter
 from drkit_lab import image_build, image_recipes
 from drkit_lab.image_build import ensure_base
 from drkit_lab.k3s import standin_build
-from drkit_lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
+from drkit_lab.k3s.released import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit_lab.k3s.standin_build import GoModule
 from tests.support.k3s.machines import PROBE, Machines, network
 

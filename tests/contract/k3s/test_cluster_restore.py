@@ -14,7 +14,7 @@ from docker import DockerClient
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.restore_datastore import (
+from drkit.sources.k3s.restore.datastore import (
     DONE_STAMP,
     STARTED_STAMP,
     restore_etcd,

@@ -10,8 +10,8 @@ import pytest
 
 from drkit.cluster.k3s import BINARY
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed
+from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.restore import install_k3s
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, docker, until

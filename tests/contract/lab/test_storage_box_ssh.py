@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.model import Config
 from drkit.common.errors import NoRepository
+from drkit.config.model import Config
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box

@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.diff_points import diff_archives
+from drkit.browse.diff_points import diff_archives
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.clock import SystemClock
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
+from drkit.config.sections import SshConfig
 from drkit.restore.extract_files import extract_sources
 from drkit.vault.points.descriptor import Descriptor
-from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.model import SourceCopies
 from drkit.vault.points.selection import select_newest, select_point
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site

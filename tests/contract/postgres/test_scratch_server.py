@@ -13,8 +13,8 @@ import pytest
 
 from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process
-from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
+from drkit.config.sections import PostgresqlConfig
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore
 from drkit.sources.postgres.scratch import container

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.common.config.sections import Target
 from drkit.common.errors import PreflightFailed
-from drkit.providers.provider import DesiredResources
+from drkit.config.sections import Target
+from drkit.providers.base import DesiredResources
 from drkit.providers.resource_planner import plan_resources
-from drkit.providers.ssh_provider import SshProvider
+from drkit.providers.ssh import SshProvider
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE
 

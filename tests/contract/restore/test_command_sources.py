@@ -13,10 +13,10 @@ from typing import Any, cast
 import pytest
 
 from drkit.backup.shrinkage import detect_shrinkage
-from drkit.common.config.model import Config
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
-from drkit.sources.commands.command_source import check_command
+from drkit.config.model import Config
 from drkit.sources.commands.dump_step import LoadedDump
+from drkit.sources.commands.source import check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.kinds import kind_of
 from drkit.sources.objects.restore.refused_objects import AppliedObjects

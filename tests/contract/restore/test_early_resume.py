@@ -23,10 +23,10 @@ from drkit.sources.k3s.restore import stale_objects
 from drkit.sources.k3s.restore.early_resume import ResumeReadyWorkloads
 from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.steps.base import Step, StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import RestoreEntry, StatusEntry
-from drkit.steps.step import Step, StepCall
 from tests.support.builders import source
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 from tests.support.restore.planning import REFERENCE, config, make_backup, plan_restore, reference_sources

@@ -12,7 +12,7 @@ from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.model import SourceCopies
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
 

@@ -11,10 +11,10 @@ from typing import Any, cast
 import pytest
 
 from drkit.cluster.k3s import K3sSettings
-from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed, RestoreFailed, WrongKey
+from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.restore_datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
+from drkit.sources.k3s.restore.datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
 from tests.support.k3s.directory_node import DirectoryNode
 
 SETTINGS = K3sSettings()

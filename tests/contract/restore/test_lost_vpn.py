@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster import k3s
-from drkit.providers.provider import ProvisionedServer
+from drkit.providers.base import ProvisionedServer
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedMachine

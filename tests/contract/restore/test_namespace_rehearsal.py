@@ -11,9 +11,9 @@ import pytest
 
 from drkit.cluster.kube.api import DRKIT_LABELS, Resource
 from drkit.cluster.kube.client import connect
-from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
-from drkit.sources.objects.restore.object_steps import ApplySelectedObjects
+from drkit.config.sections import Target
+from drkit.sources.objects.restore.steps import ApplySelectedObjects
 from drkit.target.rehearsal_namespaces import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,

@@ -13,14 +13,14 @@ import pytest
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import connect
 from drkit.common.values import Ref
-from drkit.sources.objects.restore.object_steps import (
+from drkit.sources.objects.restore.steps import (
     ApplyManifests,
     ApplySelectedObjects,
     RestoreOwners,
     VerifyObjects,
 )
 from drkit.sources.postgres.restore.cnpg_recreate import remove_old_cluster
-from drkit.steps.step import Step
+from drkit.steps.base import Step
 from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
@@ -39,7 +39,7 @@ BUNDLES = resource("bundles", "Bundle", "trust.cert-manager.io", "v1alpha1", nam
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
     """Serve a cluster with the namespace ``shop`` and the kinds of several operators."""
-    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OWNERS_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.steps._OWNERS_SECONDS", 0.0)
     with cluster_site(tmp_path, monkeypatch) as cluster:
         cluster.api.resources = [
             *(NAMESPACES, CONFIG_MAPS, SECRETS, INGRESSES, CLUSTERS, BACKUPS, CERTIFICATES, SEALED, EXTERNAL, BUNDLES),
@@ -143,7 +143,7 @@ def test_owner_that_an_operator_generates_is_found_later_or_reported(site: Clust
 
 def test_conflict_with_the_operator_is_retried(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
     """The operator may change the Secret at the same moment."""
-    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OWNERS_SECONDS", 30.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.steps._OWNERS_SECONDS", 30.0)
     add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
     with restoring(site) as work:
         work.run("apply")

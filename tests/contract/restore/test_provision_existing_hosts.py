@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.config.loader import load_config
 from drkit.restore import provision
 from drkit.target.machines import TargetMachines
 from tests.support.restore.planning import machine_plan

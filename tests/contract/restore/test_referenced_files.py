@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.cluster.nodes.base import MAX_FILE_BYTES
 from drkit.common.errors import TargetNotEmpty
 from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.restore import install_k3s

@@ -149,7 +149,7 @@ def test_claim_that_missed_its_data_is_not_created_empty_at_the_end(site: Cluste
 
 
 def test_only_a_job_with_a_ttl_may_disappear(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._COMPLETE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.steps._COMPLETE_SECONDS", 0.0)
     jobs = resource("jobs", "Job", "batch")
     site.api.resources.append(jobs)
     for name, spec in {"brief": {"ttlSecondsAfterFinished": 0}, "lost": {}}.items():

@@ -18,14 +18,14 @@ from drkit.backup.create_point import create_point
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.values import from_document
+from drkit.config.loader import load_config
+from drkit.steps.base import RestorePlan
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus, journal_paths
-from drkit.steps.step import RestorePlan
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import memory_api, resource

@@ -14,8 +14,8 @@ from typer.testing import CliRunner, Result
 from drkit.backup.create_point import create_point
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import load_config
 from drkit.steps.restore_summaries import journal_paths
 from drkit.vault.borg import open_vaults
 from drkit_lab.image_recipes import oci_architecture

@@ -9,9 +9,9 @@ import pytest
 
 from drkit.cluster.k3s import parse_settings
 from drkit.cluster.kube.client import connect
-from drkit.common.config.image_section import ImagesConfig
 from drkit.common.errors import RestoreFailed
-from drkit.sources.images.image_source import ImageSource
+from drkit.config.image_section import ImagesConfig
+from drkit.sources.images.source import ImageSource
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.target.machines import NewNode
 from tests.support.k3s.directory_node import DirectoryNode

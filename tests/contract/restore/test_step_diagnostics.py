@@ -19,7 +19,7 @@ from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects, RestoreDatastore
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.plan_contents import PlannedSource
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import NewNode
 from tests.support.builders import source

@@ -14,11 +14,11 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.common.config.health_section import HealthUrl
+from drkit.config.health_section import HealthUrl
 from drkit.drill.choose_targets import resolve_probes
 from drkit.drill.measurement import ProbeContext, connect_probes
 from drkit.drill.probes.__main__ import create_client
-from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
+from drkit.drill.probes.client import RequestFailed, TunnelAddresses
 from drkit.drill.scenario_model import HttpProbeSpec
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.restore import old_cluster

@@ -14,18 +14,18 @@ from typing import Any
 
 import pytest
 
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
+from drkit.config.health_section import HealthUrl
+from drkit.config.loader import load_config
+from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.restore import teardown
 from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
 from drkit.restore.traffic_cutover import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.step_results import GivenUp, OldDnsRecord
+from drkit.steps.results import GivenUp, OldDnsRecord
 from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api

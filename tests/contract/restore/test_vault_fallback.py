@@ -19,29 +19,29 @@ from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state
-from drkit.common.config.sections import Target
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.values import Ref
-from drkit.providers.provider import ProvisionedServer
+from drkit.config.sections import Target
+from drkit.providers.base import ProvisionedServer
 from drkit.restore.planner import planned_sources
-from drkit.restore.restore_report import RestoreReport
+from drkit.restore.report import RestoreReport
 from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.sources.k3s.restore.datastore import DatastoreArchive, upload_archive
 from drkit.sources.k3s.restore.node_setups import NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.restore_datastore import DatastoreArchive, upload_archive
 from drkit.sources.k3s.server_files import ServerFilesSource
-from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
+from drkit.sources.objects.source import ManifestsSource
 from drkit.sources.postgres.stored_dump import read_globals
-from drkit.sources.volumes.volume_steps import LoadVolume
-from drkit.steps.step import RestoreContext, StepCall
+from drkit.sources.volumes.steps import LoadVolume
+from drkit.steps.base import RestoreContext, StepCall
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedServer, NewNode
+from drkit.vault.base import VaultReader
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support import builders
 from tests.support.kube.api_server import memory_api

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import Config
-from drkit.common.config.sections import source_names
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.config.loader import load_config
+from drkit.config.model import Config
+from drkit.config.sections import source_names
 from drkit.vault.points import catalog, signing
 from tests.support.chart import REQUIRED, Installation, as_component
 from tests.support.clocks import ManualClock

@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from drkit.common.config.loader import load_config
 from drkit.common.findings import Finding
+from drkit.config.loader import load_config
 from drkit.service.schedule import install_service
 
 SYSTEMCTL = """#!/bin/sh

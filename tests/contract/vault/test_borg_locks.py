@@ -22,7 +22,7 @@ from tests.support.waiting import until
 
 # The process id is one that the host does not use, so that Borg would take the lock for a stale one.
 _WRITER = """import pathlib, socket, sys
-from drkit.common.config.sections import VaultConfig
+from drkit.config.sections import VaultConfig
 from drkit.vault.borg import BorgVault, repository_from_config
 host, url, passphrase, last_pid = sys.argv[1:]
 socket.sethostname(host)

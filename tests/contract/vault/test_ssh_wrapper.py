@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.sections import VaultSsh
+from drkit.config.sections import VaultSsh
 from drkit.vault import ssh_wrapper
 from drkit.vault.ssh_multiplexer import Multiplexer
 from tests.support.waiting import until

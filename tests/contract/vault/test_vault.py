@@ -8,7 +8,7 @@ import random
 import pytest
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SourceFailed
-from drkit.vault.vault import StoredArchive, Vault
+from drkit.vault.base import StoredArchive, Vault
 from tests.support.sizes import beyond_buffers, incompressible
 from tests.support.streams import name, read, stream
 

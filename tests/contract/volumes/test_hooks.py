@@ -7,11 +7,11 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.common.config.volume_section import VolumeHooks
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
-from drkit.sources.volumes.volume_claims import ClaimAccess
-from drkit.sources.volumes.volume_hooks import quiet_moment
+from drkit.config.volume_section import VolumeHooks
+from drkit.sources.volumes.claims import ClaimAccess
+from drkit.sources.volumes.hooks import quiet_moment
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.waiting import until
 

@@ -7,9 +7,9 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.common.config.volume_section import VolumeSelector
+from drkit.config.volume_section import VolumeSelector
 from drkit.sources.kinds import kind_of
-from drkit.sources.volumes.volume_source import volume_sources
+from drkit.sources.volumes.source import volume_sources
 from tests.support.kube.api_server import memory_api
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.volume_site import SOURCE, Cluster, VolumeSite, contents, mounted, settle

@@ -15,7 +15,7 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import BackupFailed, VaultConnectionLost
 from drkit.common.progress import NullTask, PlainReporter
 from drkit.restore.extract_files import extract
-from drkit.sources.volumes.volume_files import export_repository, read_archive, unpack_files
+from drkit.sources.volumes.files import export_repository, read_archive, unpack_files
 from drkit.steps.request import RestoreRequest
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.backup.test_multiple_vaults import Source

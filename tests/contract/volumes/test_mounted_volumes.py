@@ -22,10 +22,10 @@ from drkit.cli.main import app
 from drkit.cluster.kube.access_review import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.node import WatchedProcess
-from drkit.common.config.sections import Server, Target
+from drkit.cluster.nodes.base import WatchedProcess
 from drkit.common.errors import BackupFailed, DrkitError
-from drkit.sources.volumes.volume_claims import ClaimAccess
+from drkit.config.sections import Server, Target
+from drkit.sources.volumes.claims import ClaimAccess
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from tests.contract.backup.test_multiple_vaults import Vaults

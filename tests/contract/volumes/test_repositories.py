@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 
+from drkit.accept.loss import accept_losses
 from drkit.backup import linked_repositories
-from drkit.backup.accept_loss import accept_losses
-from drkit.backup.escrow.key_rotation import replace_passphrase
 from drkit.backup.linked_repositories import due_share, expired_archives, unsealed_transfers
-from drkit.backup.prune import prune
-from drkit.backup.verify_run import VerifyRequest, verify
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
+from drkit.escrow.key_rotation import replace_passphrase
+from drkit.interfaces.source_kind import RepositoryShare
+from drkit.prune.run import prune
 from drkit.sources.kinds import kind_of
-from drkit.steps.source_kind import RepositoryShare
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
+from drkit.verify.run import VerifyRequest, verify
 from tests.support.clocks import ManualClock
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 

@@ -15,7 +15,7 @@ from drkit.common.errors import BackupFailed, NoSuchPoint, RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.restore.extract_files import extract
-from drkit.sources.volumes import volume_steps
+from drkit.sources.volumes import steps
 from drkit.steps.request import RestoreRequest
 from tests.support import ROOT
 from tests.support.volume_site import SOURCE, VOLUMES, VolumeSite, contents, create_unusual_files, snapshot
@@ -91,7 +91,7 @@ def test_load_replaces_only_files_of_an_interrupted_attempt(site: VolumeSite) ->
             site.load(resumed=resumed)
     assert site.load(survived=True).skipped
     assert contents(site.root) == {"mine": b"existing data"}
-    site.cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING_ANNOTATION: "restore-1"}
+    site.cluster.claim["metadata"]["annotations"] = {steps.LOADING_ANNOTATION: "restore-1"}
     (site.root / "of another/copy").mkdir(parents=True)
     site.load()
     assert [path.name for path in site.root.iterdir()] == ["mine"]

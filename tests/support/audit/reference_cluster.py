@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from drkit.audit.audit_snapshot import AuditSnapshot, CertificateInfo, EtcdUsage, ReplicationLag
 from drkit.audit.collect_snapshot import read_balancer_checks
-from drkit.cluster.views.cluster_view import ClusterView
+from drkit.audit.snapshot import AuditSnapshot, CertificateInfo, EtcdUsage, ReplicationLag
+from drkit.cluster.views.cluster import ClusterView
 from drkit.common.values import Ref
 from tests.support.cluster_views import views_of
 

@@ -6,7 +6,7 @@ import threading
 from dataclasses import dataclass, field
 
 from drkit.common.errors import NodeUnreachable, PreflightFailed
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.base import FaultAssessment
 
 
 @dataclass

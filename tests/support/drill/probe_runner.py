@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from drkit.drill.probes.client import ProbeClient
 from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
-from drkit.drill.probes.probe_client import ProbeClient
 from drkit.drill.record import ProbeResult, Recorder, read_record
 from drkit.drill.resolved_scenario import Probe
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypeVar
 
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import FAILED, OK, ProbeResult, RecordEntry
 from drkit.drill.resolved_scenario import CONTROL, HTTP
 from drkit.drill.verdict import Verdict

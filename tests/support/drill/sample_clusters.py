@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.postgres_views import PoolerView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.postgres import PoolerView
 from drkit.drill.snapshot import ClusterSnapshot
 from tests.support.cluster_views import make_node, make_pod, make_postgres, make_service
 

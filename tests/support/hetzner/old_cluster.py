@@ -22,10 +22,10 @@ from hcloud.networks import NetworkSubnet
 from hcloud.server_types import ServerType
 from hcloud.zones import Zone, ZoneRecord
 
-from drkit.common.config.sections import Target
 from drkit.common.progress import Task
+from drkit.config.sections import Target
+from drkit.providers.base import DesiredResources
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
-from drkit.providers.provider import DesiredResources
 from drkit.providers.resource_planner import plan_resources
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 

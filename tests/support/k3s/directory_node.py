@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.nodes.base import WatchedProcess
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.nodes.node import WatchedProcess
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
 from tests.support.lab.node_access import read_source

@@ -14,7 +14,7 @@ from docker import DockerClient
 
 from drkit.common.state import exclusive_lock
 from drkit_lab import containers
-from drkit_lab.k3s.real_k3s import BINARY_VARIABLE
+from drkit_lab.k3s.released import BINARY_VARIABLE
 from tests.support.k3s.nodes import Node, docker, run_in_parallel
 from tests.support.lab.docker_containers import node_container, server_container
 

@@ -19,21 +19,16 @@ from typing import Any, cast
 
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.node import Node as Host
+from drkit.cluster.nodes.base import Node as Host
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import K3sInstallation, SshConfig
 from drkit.common.values import to_document
+from drkit.config.sections import K3sInstallation, SshConfig
+from drkit.interfaces.source import Source
 from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+from drkit.sources.k3s.datastore.source import DatastoreSource
 from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.restore import cluster_api, install_k3s
-from drkit.sources.k3s.restore.node_replacement import (
-    SKIP_FILE_CONTENT,
-    RebuildSettings,
-    find_cluster_token,
-    find_old_node,
-)
-from drkit.sources.k3s.restore.restore_datastore import (
+from drkit.sources.k3s.restore.datastore import (
     DatastoreArchive,
     restore_etcd,
     restore_postgresql,
@@ -41,10 +36,15 @@ from drkit.sources.k3s.restore.restore_datastore import (
     start_all_components,
     start_api_only,
 )
+from drkit.sources.k3s.restore.node_replacement import (
+    SKIP_FILE_CONTENT,
+    RebuildSettings,
+    find_cluster_token,
+    find_old_node,
+)
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.k3s.server_files import ServerFilesSource
-from drkit.steps.source import Source
 from drkit.target.admin_api import read_admin_access
 from drkit.target.machines import NewNode
 from drkit.vault.points.descriptor import SourceEntry

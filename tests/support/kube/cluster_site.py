@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.node import Node
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Secret, VaultConfig
+from drkit.cluster.nodes.base import Node
+from drkit.config.model import Config
+from drkit.config.sections import Secret, VaultConfig
+from drkit.interfaces.source import Source
 from drkit.sources.k3s.cluster_topology import TopologySource
-from drkit.sources.objects.objects_source import ManifestsSource
-from drkit.steps.source import Source
+from drkit.sources.objects.source import ManifestsSource
 from drkit.vault.points import catalog
 from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.signing import load_verifier

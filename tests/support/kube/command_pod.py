@@ -13,11 +13,11 @@ from typing import Any, cast
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.config.command_section import CommandSourceConfig
 from drkit.common.streams import MemoryStream
 from drkit.common.values import Ref
-from drkit.sources.commands.command_source import CommandSource
+from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.dump_step import LoadDump, LoadedDump
+from drkit.sources.commands.source import CommandSource
 from drkit.steps.plan_contents import PlannedSource
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.api_server import MemoryApi, memory_api, resource

@@ -11,7 +11,7 @@ from drkit.cluster.kube.api import KubeApi, Object, Resource
 from drkit.common.tar import read_tar
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.sources.objects.source import ManifestsSource
 
 
 @dataclass(frozen=True)

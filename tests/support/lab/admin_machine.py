@@ -15,7 +15,7 @@ from docker import DockerClient
 from docker.models.containers import Container
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.generated_files import ContainerFile
 from drkit_lab.image_build import ensure_image
@@ -108,7 +108,7 @@ class AdminMachine:
 
 def boot_admin_machine(engine: DockerClient, lab: LabTopology, image: str, env: Mapping[str, str]) -> AdminMachine:
     """Start a blank machine that is removed with the lab. Its shells and services get the variables in ``env``."""
-    address = running_lab.find_free_address(engine, lab)
+    address = running.find_free_address(engine, lab)
     spec = extra_container(lab, ContainerRole.SERVER, f"admin-{uuid.uuid4().hex[:6]}", address, "", {})
     container = containers.create_container(engine, lab, replace(spec, labels={LABEL: lab.spec.name}), image)
     variables = " ".join(f"{name}={value}" for name, value in env.items())
@@ -118,5 +118,5 @@ def boot_admin_machine(engine: DockerClient, lab: LabTopology, image: str, env: 
     }
     containers.write_files(container, [ContainerFile(path, text) for path, text in settings.items()])
     container.start()
-    running_lab.wait_for_ssh(container, address)
+    running.wait_for_ssh(container, address)
     return AdminMachine(container)

@@ -20,8 +20,8 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import DrkitError
-from drkit.sources.volumes import volume_claims
-from drkit.sources.volumes.volume_steps import SELECTED_NODE
+from drkit.sources.volumes import claims
+from drkit.sources.volumes.steps import SELECTED_NODE
 from drkit_lab.hetzner_api.project_state import SimulatedProject
 from drkit_lab.k3s.standin.agent import PAUSE_IMAGE
 from drkit_lab.topology import docker_name
@@ -86,8 +86,8 @@ class CsiController:
                 api = None
 
     def _reconcile(self, api: KubeClient) -> None:
-        volumes = {fields.name(volume): volume for volume in api.get(volume_claims.VOLUMES)["items"]}
-        for claim in api.get(volume_claims.CLAIMS)["items"]:
+        volumes = {fields.name(volume): volume for volume in api.get(claims.VOLUMES)["items"]}
+        for claim in api.get(claims.CLAIMS)["items"]:
             annotations = fields.mapping(claim, "metadata", "annotations")
             name = f"pvc-{claim['metadata']['uid']}"
             is_requested = annotations.get("volume.kubernetes.io/storage-provisioner") == DRIVER
@@ -96,7 +96,7 @@ class CsiController:
                 and SELECTED_NODE in annotations
                 and not (claim["spec"].get("volumeName") or name in volumes)
             ):
-                api.create(volume_claims.VOLUMES, self._provision(name, claim, annotations[SELECTED_NODE]))
+                api.create(claims.VOLUMES, self._provision(name, claim, annotations[SELECTED_NODE]))
         for attachment in api.get(ATTACHMENTS)["items"]:
             handle = fields.text(
                 volumes, attachment["spec"]["source"]["persistentVolumeName"], "spec", "csi", "volumeHandle"
@@ -140,7 +140,7 @@ class CsiController:
         elif not attachment["status"]["attached"] and volume["server"] in {None, server}:
             api.patch(path, {"metadata": {"finalizers": ["external-attacher/csi-hetzner-cloud"]}})
             # The real k3s has this image. Without it, the temporary pod would contact a registry.
-            tag = f"k3s ctr images tag --force {PAUSE_IMAGE} {volume_claims._IMAGE}"
+            tag = f"k3s ctr images tag --force {PAUSE_IMAGE} {claims._IMAGE}"
             self._run(node, f"{{ [ -d {_DISKS} ] || {tag}; }} && mkdir -p {_DISKS}/{handle}/lost+found")
             if volume["server"] is None and handle in self._archives:
                 self._run(node, f"tar -x -C {_DISKS}", self._archives[handle])

@@ -10,7 +10,7 @@ from typing import Any
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
-from drkit.cluster.views.cluster_view import ClusterView
+from drkit.cluster.views.cluster import ClusterView
 from drkit.drill.cluster_health import HEALTH_VIEWS
 from drkit.drill.pod_spread import read_spread, restore_spread
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser

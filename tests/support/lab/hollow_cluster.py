@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from drkit.cluster.views.node_view import CONTROL_PLANE_LABEL
-from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
+from drkit.cluster.views.pods import PodView
 from drkit.common.errors import KubeRefused
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.lab.planes import Plane, plane

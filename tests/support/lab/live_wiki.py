@@ -20,10 +20,10 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.cluster.kube.client import HttpApi
 from drkit.common import process
-from drkit.common.config.loader import load_config
 from drkit.common.errors import KubeRefused
+from drkit.config.loader import load_config
+from drkit.interfaces.source_discovery import start_discovery
 from drkit.sources.kinds import discover_sources
-from drkit.steps.source_discovery import start_discovery
 from drkit.vault.points.signing import load_or_create_signer, load_verifier
 from drkit.vault.site import Site
 from drkit_lab.postgres import LabPostgres

@@ -16,7 +16,7 @@ from typing import Any
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab import containers, docker_engine, running
 from drkit_lab.generated_files import LabFiles
 from drkit_lab.topology import LabTopology
 from drkit_lab.workload import artifacts
@@ -75,15 +75,15 @@ class LostCluster:
         return self.kubectl("get", "deployment", "coredns", "-n", "kube-system", "-o", path).out == str(DECLARED_PERIOD)
 
     def power_cycle(self, name: str) -> None:
-        container = running_lab.find_member(self.engine, self.topology, name)
+        container = running.find_member(self.engine, self.topology, name)
         assert container is not None
-        running_lab.cut_power(container)
-        running_lab.power_on(container)
+        running.cut_power(container)
+        running.power_on(container)
 
     @contextmanager
     def isolated(self, name: str) -> Iterator[None]:
         """Silently drop all packets to and from a spare machine until exit."""
-        container = running_lab.find_member(self.engine, self.topology, name)
+        container = running.find_member(self.engine, self.topology, name)
         assert container is not None
         rules = ("PREROUTING", "-i"), ("OUTPUT", "-o")
         for chain, direction in rules:
@@ -164,8 +164,8 @@ def spare_machines(
         images = workload_images(engine, lab)
     hosts = [_create_spare(engine, topology, lab, name, images) for name in names]
     try:
-        addresses = [running_lab.container_address(host, topology) for host in hosts]
-        keys = [running_lab.wait_for_ssh(host, address) for host, address in zip(hosts, addresses, strict=True)]
+        addresses = [running.container_address(host, topology) for host in hosts]
+        keys = [running.wait_for_ssh(host, address) for host, address in zip(hosts, addresses, strict=True)]
         known_hosts.write_text("".join(f"{address} {key}\n" for address, key in zip(addresses, keys, strict=True)))
         yield addresses
     finally:
@@ -175,9 +175,9 @@ def spare_machines(
 
 def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: str, images: Path | None) -> Any:
     key = Path(lab["ssh"]["key"]).with_suffix(".pub").read_text()
-    spec = running_lab.ExtraNode(name, uuid.uuid4().hex[:8], (key,), images=images)
-    container = running_lab.create_node(engine, topology, spec, PlainReporter())
-    running_lab.power_on(container)
+    spec = running.ExtraNode(name, uuid.uuid4().hex[:8], (key,), images=images)
+    container = running.create_node(engine, topology, spec, PlainReporter())
+    running.power_on(container)
     container.reload()
     return container
 
@@ -249,7 +249,7 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     assert result.status == 0, result
     backup = wait_for_command(site.start("backup", "--json"))
     assert backup.status == 0, f"{backup.out}\n{backup.err}"
-    topology = running_lab.require_lab(engine, lab["name"])
+    topology = running.require_lab(engine, lab["name"])
     for node in topology.nodes:
         container = containers.find_container(engine, node.name)
         assert container is not None

@@ -13,10 +13,10 @@ from pathlib import Path
 from docker import DockerClient
 from docker.models.containers import Container
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
-from drkit_lab import containers, generated_files, running_lab
+from drkit.config.sections import SshConfig
+from drkit_lab import containers, generated_files, running
 from tests.support.lab.docker_containers import node_container
 from tests.support.waiting import until
 
@@ -119,7 +119,7 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
     server.with_copy_into_container(directory / "key.pub", generated_files.AUTHORIZED_KEYS, 0o600)
     server.with_copy_into_container(config.encode(), "/etc/rancher/k3s/config.yaml")
     container = server.start().get_wrapped_container()
-    (directory / "known_hosts").write_text(f"{address} {running_lab.wait_for_ssh(container, address)}\n")
+    (directory / "known_hosts").write_text(f"{address} {running.wait_for_ssh(container, address)}\n")
     ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
     result = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")

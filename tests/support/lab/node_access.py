@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
-from drkit.steps.source import Source
+from drkit.config.sections import SshConfig
+from drkit.interfaces.source import Source
 from tests.support import ROOT
 from tests.support.waiting import until
 
@@ -68,8 +68,8 @@ OPEN_DATASTORE_SCRIPT = """
 import sys, time
 from pathlib import Path
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
-from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+from drkit.config.sections import SshConfig
+from drkit.sources.k3s.datastore.source import DatastoreSource
 address, user, key, known_hosts = sys.argv[1:]
 node = SshNode("server-1", address, SshConfig(user=user, key=Path(key), known_hosts=Path(known_hosts)))
 with DatastoreSource((node,), "killed").open():

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from docker.models.containers import Container
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import containers, docker_engine, generated_files, lifecycle, packages, running_lab
+from drkit_lab import containers, docker_engine, generated_files, lifecycle, packages, running
 from drkit_lab.generated_files import K3S_CONFIG, TOKEN, ContainerFile, LabFiles
 from drkit_lab.image_recipes import DEBIAN_SUITE, StaticImage, write_image_archive
 from drkit_lab.k3s.standin_build import GoModule, compile_module
@@ -156,7 +156,7 @@ def start_mesh(cluster: SmallCluster, names: Sequence[str]) -> dict[str, str]:
         text = f"[Interface]\nAddress = {inside[name]}/24\nListenPort = 51820\nPrivateKey = {private}\n"
         for peer in hosts.keys() - {name}:
             public = base64.b64encode(keys[peer].public_key().public_bytes_raw()).decode()
-            endpoint = running_lab.container_address(hosts[peer], cluster.topology)
+            endpoint = running.container_address(hosts[peer], cluster.topology)
             text += f"[Peer]\nPublicKey = {public}\nAllowedIPs = {inside[peer]}/32\nEndpoint = {endpoint}:51820\n"
         provide_wireguard(host)
         containers.write_files(host, [ContainerFile("/etc/wireguard/wg0.conf", text, 0o600)])

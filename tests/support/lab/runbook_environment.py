@@ -15,7 +15,7 @@ from typing import Any
 
 from docker import DockerClient
 
-from drkit_lab import running_lab
+from drkit_lab import running
 from drkit_lab.generated_files import TARGET
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.rehearse import destroy_nodes
@@ -178,7 +178,7 @@ class RunbookLab:
 
     def dns_records(self) -> dict[str, tuple[str, ...]]:
         dns = self.engine.containers.get(self.topology.first(ContainerRole.DNS).name)
-        return {name: tuple(values) for name, values in running_lab.read_dns(dns).records.items()}
+        return {name: tuple(values) for name, values in running.read_dns(dns).records.items()}
 
     @contextmanager
     def spare_target(self, *, jump_host: str = "") -> Iterator[dict[str, str]]:

@@ -11,7 +11,7 @@ from typing import Any
 from docker import DockerClient
 from docker.models.containers import Container
 
-from drkit_lab import containers, running_lab
+from drkit_lab import containers, running
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.topology import LabTopology, docker_name
 from tests.support.lab.lab_commands import LabUser, kubectl, run_ssh
@@ -191,7 +191,7 @@ def small_cluster(user: LabUser, engine: DockerClient, site: Site, *options: str
         lab = user.run("up", *options, "--json", name=name).json()
         (site.path / "passphrase").write_text(PASSPHRASE + "\n")
         cluster = SmallCluster(
-            lab, site, engine, running_lab.require_lab(engine, name), frozenset(node["name"] for node in lab["nodes"])
+            lab, site, engine, running.require_lab(engine, name), frozenset(node["name"] for node in lab["nodes"])
         )
         if lab["database"]:
             clients = site.path / "clients"

@@ -7,7 +7,7 @@ from typing import Any
 
 from docker import DockerClient
 
-from drkit_lab import containers, routing_config, running_lab
+from drkit_lab import containers, routing_config, running
 from drkit_lab.topology import ContainerRole, LabTopology
 
 
@@ -36,6 +36,6 @@ def lab_inventory(engine: DockerClient, topology: LabTopology) -> dict[str, Any]
     return {
         "containers": containers.container_states(engine, topology.spec.name),
         "volumes": sorted(volume.name for volume in volumes),
-        "targets": sorted(running_lab.read_balancer(haproxy).targets.values()),
-        "records": dict(running_lab.read_dns(dns).records),
+        "targets": sorted(running.read_balancer(haproxy).targets.values()),
+        "records": dict(running.read_dns(dns).records),
     }

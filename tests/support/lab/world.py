@@ -17,7 +17,7 @@ import hcloud
 from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
-from drkit_lab import running_lab
+from drkit_lab import running
 from drkit_lab.hetzner_api.container_backend import ContainerBackend, import_lab
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.image_build import concurrently
@@ -165,7 +165,7 @@ def open_world(user: LabUser, engine: DockerClient, admin_image: Callable[[], st
         lambda: user.run("up", "--agents", str(agents), "--workload", "--json", name=name).out, admin_image
     )
     lab = json.loads(status)
-    topology = running_lab.require_lab(engine, name)
+    topology = running.require_lab(engine, name)
     backend = ContainerBackend(engine, topology, PlainReporter(), workload_images(engine, lab))
     gateway = str(topology.subnet[1])
     try:

@@ -16,16 +16,16 @@ import pytest
 
 from drkit.cluster.sql.connection import libpq_environment
 from drkit.common import process
-from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import load_config
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.recovery import recover
+from drkit.sources.postgres.wal.streams import WalStream, configured_streams
+from drkit.sources.postgres.wal.windows import (
     WalRecord,
     recovery_windows,
     windows_for,

@@ -22,22 +22,22 @@ from typing import Any
 import pytest
 
 from drkit.backup import source_retries
-from drkit.backup.backup_run import BackupReport, BackupRequest, backup
+from drkit.backup.run import BackupReport, BackupRequest, backup
 from drkit.cluster.sql.connection import Dsn
 from drkit.common import process
-from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.retries import Backoff
-from drkit.common.sandbox import sandbox_command
+from drkit.common.sandbox import command as sandbox_command
+from drkit.config.loader import load_config
 from drkit.restore.extract_files import extract
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.wal import replication, wal_archiver
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import WalArchiver
-from drkit.sources.postgres.wal.wal_maintenance import ContinuousWal
-from drkit.sources.postgres.wal.wal_spool import audit_with_spools
-from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal import archiver, replication
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.archiver import WalArchiver
+from drkit.sources.postgres.wal.maintenance import ContinuousWal
+from drkit.sources.postgres.wal.spool import audit_with_spools
+from drkit.sources.postgres.wal.streams import configured_streams
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points import signing
 from drkit.vault.site import Site
@@ -225,7 +225,7 @@ def open_history(parent: Path) -> Iterator[ServerHistory]:
         for name in ("STATE", "CACHE", "CONFIG"):
             patch.setenv(f"XDG_{name}_HOME", str(directory / name.lower()))
         patch.setattr(replication, "HEARTBEAT_SECONDS", 0.05)
-        patch.setattr(wal_archiver, "_POLL_SECONDS", 0.02)
+        patch.setattr(archiver, "_POLL_SECONDS", 0.02)
         patch.setattr(source_retries, "INTERRUPTION", Backoff(attempts=1))  # a dropped database does not come back
         patch.setattr(sandbox_command, "find_sandbox", _find_sandbox)
         history = ServerHistory(directory)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn, libpq_environment
 from drkit.common import process
-from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.probes.database import DATABASE
 from drkit.sources.postgres.client.programs import unprivileged_user, wait_until_ready
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any
 
-from drkit.common.config.model import Config
+from drkit.config.model import Config
 from drkit.restore.planner import choose_mode, complete_draft
 from drkit.restore.request_checks import check_options
+from drkit.steps.base import RestorePlan
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.step import RestorePlan
 from drkit.vault.points.descriptor import SourceEntry, UncoveredVolume
 from tests.support.builders import NOON, descriptor, source
 

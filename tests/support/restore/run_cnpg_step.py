@@ -20,16 +20,17 @@ from drkit.common.progress import PlainReporter
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import SECRETS
 from drkit.sources.objects.restore import owners
-from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, restore_roles, target_database
+from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, target_database
+from drkit.sources.postgres.restore import roles as restore_roles
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import open_descriptor, read_catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import select_newest
 from drkit.vault.site import open_site
-from drkit.vault.vault import Vault
 
 DATABASE_STEPS: dict[str, Callable[[TargetDatabase], Any]] = {
     "create": lambda target: load_and_verify.create_database(target).warnings,

@@ -12,14 +12,14 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import Config
+from drkit.config.loader import load_config
+from drkit.config.model import Config
 from drkit.restore import provision
 from drkit.restore.fencing import Fence
 from drkit.restore.traffic_cutover import CheckHealth, MoveBalancer, UpdateDns
 from drkit.sources.k3s.restore.node_setups import MachineStep
 from drkit.sources.k3s.restore.node_steps import MarkMachine
-from drkit.steps.step import RestorePlan, StepCall, StepCategory
+from drkit.steps.base import RestorePlan, StepCall, StepCategory
 from tests.support.lab.node_access import shell
 from tests.support.restore.planning import machine_plan
 from tests.support.restore.step_runner import make_backups, run_plan

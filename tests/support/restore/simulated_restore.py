@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from drkit.common.config.model import Config
-from drkit.providers.provider import DesiredResources, DesiredServer, ProvisionedServer
+from drkit.config.model import Config
+from drkit.providers.base import DesiredResources, DesiredServer, ProvisionedServer
 from drkit.restore.provision import build_new_node
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.sources.k3s.restore.node_replacement import RebuildSettings
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles, find_predecessor, pair_nodes
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.step import RestorePlan
 from drkit.target.infrastructure import resources_for_plan
 from drkit.target.machines import CreatedServer, TargetMachines, server_step_id
 from tests.support.builders import source

@@ -9,27 +9,27 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Self
 
-from drkit.common.config.model import Config
 from drkit.common.progress import PlainReporter
 from drkit.common.state_files import Journal
-from drkit.providers.provider import ProvisionedServer
+from drkit.config.model import Config
+from drkit.providers.base import ProvisionedServer
 from drkit.restore.attempt import start_attempt
 from drkit.restore.open_backups import Backups
-from drkit.restore.restore_report import RestoreReport
+from drkit.restore.report import RestoreReport
+from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.executor import PlanExecutor
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.steps.restore_journal import PlanEntry, RestoreEntry, open_journal
 from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summary
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
+from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import SourceCopies
-from drkit.vault.vault import Vault
+from drkit.vault.points.model import SourceCopies
 from tests.support.builders import verifier
 from tests.support.hetzner.old_cluster import RecordingReporter
 

@@ -14,15 +14,15 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
 
-from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.streams import MemoryStream
+from drkit.config.sections import VaultSsh
+from drkit.interfaces.source import Source
 from drkit.sources.kinds import kind_of
-from drkit.steps.source import Source
+from drkit.vault.base import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
 from drkit.vault.points.descriptor import OK, SourceEntry
-from drkit.vault.vault import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
 
 _BLOCK = 64 * 1024
 

@@ -11,9 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from drkit.backup.escrow import key_rotation
-from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
+from drkit.config.loader import load_config
+from drkit.escrow import key_rotation
 from tests.support import ROOT
 from tests.support.site import Site
 

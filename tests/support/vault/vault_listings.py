@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 from datetime import datetime
 
+from drkit.vault.base import Archive, VaultListing
 from drkit.vault.points.catalog import Catalog, build_catalog
 from drkit.vault.points.descriptor import FAILED, Descriptor, encode_descriptor, encode_summary
 from drkit.vault.points.signing import Signer
-from drkit.vault.vault import Archive, VaultListing
 from tests.support import builders
 from tests.support.builders import source
 

@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from typing import Any
 
-from drkit.common.config.model import Config
 from drkit.common.progress import PlainReporter
+from drkit.config.model import Config
+from drkit.interfaces.source_kind import VerifyCall
 from drkit.sources.kinds import kind_of
-from drkit.steps.source_kind import VerifyCall
+from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 from tests.support import builders
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from drkit.audit import audit_report
-from drkit.audit.audit_history import PROVING_DRILLS, add_audit, find_proofs
+from drkit.audit import report
+from drkit.audit.history import PROVING_DRILLS, add_audit, find_proofs
 from drkit.audit.rules import RULES
-from drkit.audit.run_audit import UncheckedRule, evaluate_snapshot
+from drkit.audit.run import UncheckedRule, evaluate_snapshot
 from drkit.drill.scenario_files import bundled_dir
 from tests.support.audit.reference_cluster import hardened, snapshot
 from tests.support.drill import example
@@ -40,6 +40,6 @@ def test_only_a_later_valid_run_is_a_proof() -> None:
         (example.passed(), 1),
     ):
         run = verdict.replace(scenario=PROVING_DRILLS[RULE], started=STRONG.taken + timedelta(hours=hours))
-        page = audit_report.render_html(STRONG, list(find_proofs(fixes, [run])))
+        page = report.render_html(STRONG, list(find_proofs(fixes, [run])))
         proofs[verdict.outcome, hours] = "<b>proved</b>" in page
     assert [case for case, is_proved in proofs.items() if is_proved] == [("passed", 1)]

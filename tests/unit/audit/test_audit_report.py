@@ -18,16 +18,17 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 from typer.testing import CliRunner
 
-from drkit.audit import audit_report, k3s_servers
-from drkit.audit.audit_snapshot import BACKUPS
+from drkit.audit import k3s_servers
+from drkit.audit import report as audit_report
 from drkit.audit.availability_level import LEVEL_TITLES, MULTI_SERVER_TITLE, determine_level
 from drkit.audit.rules import RULES
-from drkit.audit.rules.rule import RISKS
-from drkit.audit.run_audit import evaluate_snapshot
+from drkit.audit.rules.base import RISKS
+from drkit.audit.run import evaluate_snapshot
 from drkit.audit.runbook_pages import list_runbooks
+from drkit.audit.snapshot import BACKUPS
 from drkit.cli.main import app
-from drkit.cluster.views.data_views import SecretView
-from drkit.cluster.views.network_views import IngressView
+from drkit.cluster.views.data import SecretView
+from drkit.cluster.views.network import IngressView
 from drkit.common.values import Ref, to_document
 from tests.support import html_checks
 from tests.support.audit.cluster_changes import add_objects

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from drkit.audit.audit_snapshot import BACKUPS
 from drkit.audit.rules import RULES
-from drkit.audit.rules.rule import RISKS, AuditFinding
-from drkit.audit.run_audit import UncheckedRule, evaluate_snapshot
+from drkit.audit.rules.base import RISKS, AuditFinding
+from drkit.audit.run import UncheckedRule, evaluate_snapshot
+from drkit.audit.snapshot import BACKUPS
 from drkit.common.values import to_document
 from tests.support import ROOT
 from tests.support.audit.cluster_changes import Case, add_objects, config_map, container, with_facts

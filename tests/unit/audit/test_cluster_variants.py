@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from drkit.audit import k3s_servers
-from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
-from drkit.audit.run_audit import evaluate_snapshot
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.sections import ClusterConfig
+from drkit.audit.run import evaluate_snapshot
+from drkit.audit.snapshot import CertificateInfo, EtcdUsage
+from drkit.cluster.views.nodes import NodeView
+from drkit.config.sections import ClusterConfig
 from tests.support.audit.cluster_changes import (
     Project,
     add_objects,

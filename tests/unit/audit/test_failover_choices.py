@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from drkit.audit.failover.failover_drills import follow_primary
-from drkit.audit.failover.failover_report import FailoverRun, too_slow
+from drkit.audit.failover.drills import follow_primary
 from drkit.audit.failover.object_edits import find_owner
 from drkit.audit.failover.object_tuning import find_objection, tune_objects
 from drkit.audit.failover.profiles import PROFILES, choose_profile
-from drkit.cluster.views.workload_views import AutoscalerView
-from drkit.common.config.failover_section import NodeTiming
+from drkit.audit.failover.report import FailoverRun, too_slow
+from drkit.cluster.views.workloads import AutoscalerView
+from drkit.config.failover_section import NodeTiming
 from drkit.drill.scenario_files import bundled_dir, load_scenario
 from tests.support.audit.reference_cluster import Objects, node, pooler, snapshot
 from tests.support.drill import example

@@ -9,15 +9,15 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from drkit.audit import audit_report
-from drkit.audit.audit_report import format_fix
+from drkit.audit import report as audit_report
+from drkit.audit.report import format_fix
 from drkit.audit.rules import RULES
-from drkit.audit.rules.rule import AuditFinding, spec_fix
-from drkit.audit.run_audit import evaluate_snapshot
-from drkit.cluster.views.pod_view import BudgetView
-from drkit.common.config.model import Config
-from drkit.common.config.patch_section import ObjectPatch
+from drkit.audit.rules.base import AuditFinding, spec_fix
+from drkit.audit.run import evaluate_snapshot
+from drkit.cluster.views.pods import BudgetView
 from drkit.common.values import to_document
+from drkit.config.model import Config
+from drkit.config.patch_section import ObjectPatch
 from tests.support.audit.cluster_changes import (
     Case,
     balancer_targets,

@@ -15,7 +15,7 @@ from drkit.audit.node_loss_timing import (
     grace_period,
     monitor_period,
 )
-from drkit.cluster.views.workload_views import DeploymentView, Toleration
+from drkit.cluster.views.workloads import DeploymentView, Toleration
 from drkit_lab.balancer_checks import to_health_checks
 from drkit_lab.routing_config import INGRESS_SERVICES, HaproxyState
 from tests.support.audit.cluster_changes import kubelet_version, server_args, set_nodes

@@ -6,8 +6,8 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.common.config.model import Config
 from drkit.common.errors import KubeRefused
+from drkit.config.model import Config
 from drkit.sources.postgres import cnpg_databases
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.sources.k3s.datastore.datastore_source import ELECTION_SECONDS, SNAPSHOT_SECONDS, ServerFailures
-from drkit.sources.k3s.datastore.embedded_datastores import BUSY, NOT_HEALTHY
+from drkit.sources.k3s.datastore.embedded import BUSY, NOT_HEALTHY
+from drkit.sources.k3s.datastore.source import ELECTION_SECONDS, SNAPSHOT_SECONDS, ServerFailures
 
 
 @pytest.mark.parametrize(

@@ -11,17 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.escrow import bundle, export_bundle, open_bundle, paper_copy
-from drkit.backup.escrow.bundle import BundleManifest, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
-from drkit.backup.escrow.collect_keys import assign_file_names, rewrite_config_paths
-from drkit.backup.escrow.export_bundle import ExportRecord
-from drkit.backup.escrow.recovery_instructions import render_readme
-from drkit.common.config import loader
-from drkit.common.config.loader import edit_config, with_trusted_key
-from drkit.common.config.model import Config
-from drkit.common.config.references import find_secret_references
 from drkit.common.errors import DrkitError, VerificationFailed
 from drkit.common.values import to_document
+from drkit.config import loader
+from drkit.config.loader import edit_config, with_trusted_key
+from drkit.config.model import Config
+from drkit.config.references import find_secret_references
+from drkit.escrow import bundle, export_bundle, open_bundle, paper_copy
+from drkit.escrow.bundle import BundleManifest, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
+from drkit.escrow.collect_keys import assign_file_names, rewrite_config_paths
+from drkit.escrow.export_bundle import ExportRecord
+from drkit.escrow.recovery_instructions import render_readme
 from tests.support.builders import NOON
 
 KEY = "ed25519:" + "A" * 43 + "="

@@ -11,8 +11,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from drkit.common.errors import VerificationFailed
+from drkit.interfaces.source_kind import compare_fingerprints
 from drkit.sources.k3s.datastore import bbolt, etcd_snapshot
-from drkit.steps.source_kind import compare_fingerprints
 from tests.support.k3s.bbolt_builder import PAGE, Layout, Pairs, database, pair, revision, snapshot
 
 KEYS = st.sampled_from([b"/registry/a", b"/registry/b", b"/bootstrap/0123456789ab", b"c" * 300])

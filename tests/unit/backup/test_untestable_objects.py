@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.sources.postgres.load.load_dump import LoadResult, RefusedObject
+from drkit.sources.postgres.load.run import LoadResult, RefusedObject
 from drkit.sources.postgres.verify_dump import _untestable_objects
 
 

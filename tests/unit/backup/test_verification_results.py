@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.known_problems import known_problems, merge_known_problems, update_known_problems
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.findings import Finding, Severity
+from drkit.verify.known_problems import known_problems, merge_known_problems, update_known_problems
 
 OLD = parse_timestamp("2026-03-01T03:00:00Z")
 NOW = parse_timestamp("2026-03-02T03:00:00Z")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drkit.common.check_runner import CheckRunner, CheckSpec
-from drkit.setup.checks.vault_checks import DiskSpace, compute_skew, parse_df
+from drkit.setup.checks.vaults import DiskSpace, compute_skew, parse_df
 
 DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
 

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from drkit.cluster.views.network_views import IngressView
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import Config, config_schema
+from drkit.cluster.views.network import IngressView
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
+from drkit.config.loader import load_config
+from drkit.config.model import Config, config_schema
 from drkit.setup.config_file import make_passphrase, render_config, write_config
 from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin, ingress_urls, match_project
 from tests.support import ROOT

@@ -18,7 +18,7 @@ from drkit.cluster import k3s, lease
 from drkit.cluster.addons import OwnedAddon, ensure_manifests, ensure_skip_files, find_owned_addons
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.client import connect
-from drkit.common.config.loader import load_config
+from drkit.config.loader import load_config
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_field_ownership import FieldOwnership
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource

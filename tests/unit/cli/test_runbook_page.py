@@ -24,8 +24,8 @@ from drkit.audit.runbook_pages import (
     runbook_directory,
 )
 from drkit.cli.main import app
-from drkit.common.config import loader
-from drkit.common.config.model import Config
+from drkit.config import loader
+from drkit.config.model import Config
 from tests.support import ROOT
 from tests.support.builders import point, source
 from tests.support.html_checks import self_contained

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from drkit.cluster.cnpg import PostgresInstance, choose_instance, ready_instances
-from drkit.cluster.sql.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.sql.session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import SourceFailed
 from drkit.common.values import Ref
 from drkit.sources.kinds import find_kind
-from drkit.sources.volumes.volume_claims import find_uncovered_volumes
+from drkit.sources.volumes.claims import find_uncovered_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
 
@@ -240,7 +240,7 @@ def test_run_without_databases_keeps_the_recorded_sources() -> None:
 
 def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod must not be able to fill drkit's memory with an endless line."""
-    monkeypatch.setattr("drkit.cluster.sql.sql_session._MAX_ROW_BYTES", 100)
+    monkeypatch.setattr("drkit.cluster.sql.session._MAX_ROW_BYTES", 100)
     running = FakePsql(lambda _: "x" * 1000, ends=True)
     with pytest.raises(StatementFailed, match="more than 100 bytes"):
         PsqlSession(running, running.abort).scan(TableScan(statement="copy t to '/dev/null'"))

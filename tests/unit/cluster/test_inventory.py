@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from drkit.cluster.nodes.inventory import merge_members
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.sections import Server
+from drkit.cluster.views.nodes import NodeView
+from drkit.config.sections import Server
 
 
 def node(name: str, *, server: bool = False, **addresses: str) -> NodeView:

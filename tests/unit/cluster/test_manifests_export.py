@@ -22,8 +22,8 @@ from drkit.common.tar import EntryType, TarEntry, TarWriter
 from drkit.sources.objects import read_export
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.export import LIST_ATTEMPTS
-from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.objects.read_export import extract_export
+from drkit.sources.objects.source import ManifestsSource
 from drkit.sources.objects.spool import Spool
 from tests.support import builders
 from tests.support.builders import NOON

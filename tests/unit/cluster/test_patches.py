@@ -13,8 +13,8 @@ import pytest
 import yaml
 from pydantic import TypeAdapter
 
-from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.collect_snapshot import with_patches
+from drkit.audit.snapshot import PATCHES
 from drkit.cluster.declared_patches import (
     APPLIED,
     CONFLICT,
@@ -30,11 +30,11 @@ from drkit.cluster.declared_patches import (
 )
 from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi, connect
-from drkit.common.config import loader
-from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.values import to_document
-from drkit.sources.objects.restore.object_steps import reapply_patches, try_patches
+from drkit.config import loader
+from drkit.config.patch_section import Patch
+from drkit.sources.objects.restore.steps import reapply_patches, try_patches
 from tests.support import ROOT
 from tests.support.audit.reference_cluster import hardened
 from tests.support.kube.api_field_ownership import FieldOwnership

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.kube import pod_exec
-from drkit.cluster.nodes import node
-from drkit.cluster.nodes.node import _SEND
+from drkit.cluster.nodes import base as node
+from drkit.cluster.nodes.base import _SEND
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from tests.support.waiting import until

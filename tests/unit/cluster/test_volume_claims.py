@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.api import Object
-from drkit.common.config.volume_section import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.values import Ref
+from drkit.config.volume_section import VolumeSelector
 from drkit.sources.objects.restore.workloads_to_suspend import find_volume_users
-from drkit.sources.volumes import volume_claims
-from drkit.sources.volumes.volume_steps import choose_node
+from drkit.sources.volumes import claims as volume_claims
+from drkit.sources.volumes.steps import choose_node
 
 
 def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.config import loader
-from drkit.common.config.sections import CnpgDatabase, DsnDatabase
-from drkit.common.config.time_formats import DailyWindow
 from drkit.common.errors import ConfigurationError
+from drkit.config import loader
+from drkit.config.sections import CnpgDatabase, DsnDatabase
+from drkit.config.time_formats import DailyWindow
 
 MINIMAL = """\
 vaults:

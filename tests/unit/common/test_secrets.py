@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from drkit.cluster.sql.connection import libpq_environment, parse_dsn
 from drkit.common import process, redaction
-from drkit.common.config import secrets
-from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError
 from drkit.common.process import TAIL_LINES, tail
+from drkit.config import secrets
+from drkit.config.sections import Secret
 
 PASSWORD = "s3cret:with\\odd @characters"
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.config.time_formats import DailyWindow, parse_daily_window, parse_duration
+from drkit.config.time_formats import DailyWindow, parse_daily_window, parse_duration
 
 MINUTES = st.integers(0, 24 * 60 - 1)
 MOMENTS = st.datetimes(datetime(2020, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - bounds

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.loader import parse_config
 from drkit.common.errors import UsageError
+from drkit.config.loader import parse_config
 from drkit.drill import history, record
 from drkit.drill.baseline import AcceptedOutages, DrillBaseline, GoalPolicy, accept_baseline, with_windows
 from drkit.drill.faults.stall_node import STALL_SCRIPT
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.report.verdict_text import render_verdict_summary
 from drkit.drill.resolved_scenario import NO_FAILOVER, REDUNDANT, SINGLE_POD, SINGLE_POD_LOST
 from drkit.drill.verdict import Verdict

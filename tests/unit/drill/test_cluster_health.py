@@ -14,14 +14,14 @@ from drkit.cluster.kube import access_review
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.cluster.views.postgres_views import HEALTHY_PHASE
+from drkit.cluster.views.postgres import HEALTHY_PHASE
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import KubeRefused, ProviderFailed
 from drkit.common.findings import Finding
 from drkit.drill.cluster_health import HEALTH_VIEWS, HealthBaseline, find_problems, health_problem, new_problems
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
-from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
-from drkit.providers.provider import UNHEALTHY, TargetHealth
+from drkit.providers.base import HEALTHY as TARGET_HEALTHY
+from drkit.providers.base import UNHEALTHY, TargetHealth
 from tests.support.cluster_views import snapshot_of
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 

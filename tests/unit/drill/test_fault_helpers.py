@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.views.pod_view import PodView
+from drkit.cluster.views.pods import PodView
 from drkit.common.errors import PreflightFailed, UsageError
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.base import FaultContext
 from drkit.drill.faults.network_partitions import (
     count_packets,
     match_expressions,
@@ -21,7 +21,7 @@ from drkit.drill.faults.network_partitions import (
     split_host_port,
     table_name,
 )
-from drkit.drill.faults.process_faults import UpgradeK3s, upgrade_obstacle
+from drkit.drill.faults.processes import UpgradeK3s, upgrade_obstacle
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.inject_faults import FACTORIES, create_fault
 from drkit.drill.resolved_scenario import Injection

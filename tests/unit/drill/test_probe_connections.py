@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.sql.connection import scram_verifier
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import Ref

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.drill import measurement
 from drkit.drill.resolved_scenario import Probe
 from tests.support.cluster_views import views_of

@@ -7,8 +7,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.views.cluster_view import ALL_VIEWS
-from drkit.cluster.views.node_view import NodeTaint, NodeView
+from drkit.cluster.views.cluster import ALL_VIEWS
+from drkit.cluster.views.nodes import NodeTaint, NodeView
 from drkit.drill.choose_targets import resolve_scenario
 from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import find_primary

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed
+from drkit.config.loader import load_config
 from drkit_lab import docker_engine, generated_files, routing_config
+from drkit_lab.command import _print_status
 from drkit_lab.generated_files import LabCredentials, LabFiles, initial_files, render_drkit_yaml
 from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageLayer, ImageRecipe, read_recipe
-from drkit_lab.lab_command import _print_status
-from drkit_lab.lab_status import describe_lab
 from drkit_lab.lifecycle import parse_heartbeats, parse_start_time
+from drkit_lab.status import describe_lab
 from drkit_lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
 from drkit_lab.topology import ContainerRole, LabDatastore, LabSpec, LabTopology, plan_topology
 

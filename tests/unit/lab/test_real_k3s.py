@@ -9,7 +9,7 @@ import pytest
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit_lab.image_build import may_grant_sys_resource
 from drkit_lab.k3s import standin_build
-from drkit_lab.k3s.real_k3s import (
+from drkit_lab.k3s.released import (
     CustomK3s,
     files_digest,
     is_stand_in,

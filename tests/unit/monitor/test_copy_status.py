@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from drkit.common.config.copy_section import CopyConfig
-from drkit.common.config.model import Config
+from drkit.config.copy_section import CopyConfig
+from drkit.config.model import Config
 from drkit.service.monitor.cluster_status import AT_RISK, SAFE
 from drkit.service.monitor.copy_status import check_one_account
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import CopyFacts
-from drkit.setup.checks.copy_checks import wal_of_a_month
+from drkit.setup.checks.copies import wal_of_a_month
 from drkit.vault.points.descriptor import LinkedArchive
 from tests.support.builders import NOON, source
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts

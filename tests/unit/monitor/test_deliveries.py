@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from drkit.common.config.model import Config
+from drkit.config.model import Config
 from drkit.service.monitor.deliveries import NOTIFICATION, SWITCH, assess_deliveries
 from drkit.service.monitor.job_events import JobChange
 from drkit.service.monitor.notifier import Notifier

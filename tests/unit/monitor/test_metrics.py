@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DeliveryFailed, UsageError
+from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.service.monitor import prometheus
 from drkit.service.monitor.cluster_status import (
     ClusterStatus,
@@ -25,7 +26,6 @@ from drkit.service.monitor.cluster_status import (
 from drkit.service.monitor.gauges import build_samples
 from drkit.service.monitor.status_assessment import assess_status
 from drkit.service.monitor.status_facts import DrillFacts, EscrowFacts, JobFacts, RestoreFacts, VaultFacts
-from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.site import Site
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed

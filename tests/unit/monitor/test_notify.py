@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common import redaction, state
-from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import TextLog
+from drkit.config.model import Config
 from drkit.service.monitor.alerts import (
     NotificationKind,
     SentAlert,

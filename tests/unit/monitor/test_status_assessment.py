@@ -11,14 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup import recoverability
-from drkit.backup.recoverability import assess_recoverability
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.model import Config
 from drkit.common.findings import Severity
 from drkit.common.progress import TextLog
 from drkit.common.values import to_document
+from drkit.config.model import Config
+from drkit.interfaces.continuous_archive import ContinuousStatus
 from drkit.service.monitor import status_report
 from drkit.service.monitor.alerts import alerts_from_status
 from drkit.service.monitor.cluster_status import (
@@ -36,10 +35,11 @@ from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts
 from drkit.service.schedule import job_records
 from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
 from drkit.service.schedule.jobs import CronSchedule
-from drkit.steps.continuous_archive import ContinuousStatus
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import UncoveredVolume
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
+from drkit.verify import recoverability
+from drkit.verify.recoverability import assess_recoverability
 from tests.support import html_checks
 from tests.support.builders import NOON, failed, point, source
 

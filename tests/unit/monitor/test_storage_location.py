@@ -9,7 +9,7 @@ import pytest
 
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.model import Config
+from drkit.config.model import Config
 from drkit.service.monitor.cluster_status import (
     AT_RISK,
 )

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from drkit.backup import diff_points as diff
-from drkit.backup import recoverability
 from drkit.backup.prepare_vaults import orphaned_archives
-from drkit.backup.prune import deletion_order
-from drkit.common.config.model import Config
+from drkit.browse import diff_points as diff
 from drkit.common.errors import VerificationFailed
+from drkit.config.model import Config
+from drkit.prune.run import deletion_order
+from drkit.vault.base import Archive
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.vault import Archive
+from drkit.verify import recoverability
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 
 HOUR = timedelta(hours=1)

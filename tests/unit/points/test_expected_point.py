@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import NoSuchPoint
+from drkit.config.sections import RetentionPolicy
 from drkit.vault.points.descriptor import OK
 from drkit.vault.points.missing_archives import RecordedArchives, explain_missing_archives, require_point
 from tests.support.builders import NOON

@@ -8,8 +8,9 @@ from datetime import datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.prune import exclude_retained
-from drkit.common.config.sections import RetentionPolicy
+from drkit.config.sections import RetentionPolicy
+from drkit.prune.run import exclude_retained
+from drkit.vault.base import VaultListing
 from drkit.vault.points import retention
 from drkit.vault.points.missing_archives import (
     MISSING,
@@ -21,7 +22,6 @@ from drkit.vault.points.missing_archives import (
     record_from_listing,
     with_sealed_point,
 )
-from drkit.vault.vault import VaultListing
 from tests.support.builders import NOON, point_id
 from tests.support.vault.vault_listings import VERIFIER, Vaults
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from drkit.common.clock import parse_timestamp
 from drkit.common.values import to_document
+from drkit.vault.base import VaultListing
 from drkit.vault.points import accepted_losses
 from drkit.vault.points.signing import decode_record, encode_record
-from drkit.vault.vault import VaultListing
 from tests.support.builders import signer, verifier
 
 KEPT, LOST, LATER = (f"2026030{day}T030000Z-abcdef" for day in (1, 2, 4))

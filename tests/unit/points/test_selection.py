@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.inspect_points import describe_state
-from drkit.common.config.model import Config
-from drkit.common.config.sections import CnpgDatabase, RetentionPolicy, Secret, VaultConfig
+from drkit.browse.inspect_points import describe_state
 from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.config.model import Config
+from drkit.config.sections import CnpgDatabase, RetentionPolicy, Secret, VaultConfig
 from drkit.sources.kinds import expected_sources_if_any
-from drkit.vault.points.point import Point, superseded_points
+from drkit.vault.points.model import Point, superseded_points
 from drkit.vault.points.retention import points_to_keep
 from drkit.vault.points.selection import (
     ExpectedSources,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from drkit.common.config.model import Config
 from drkit.common.errors import UsageError
+from drkit.config.model import Config
 from drkit.sources.selectors import expand_selector, resolve_archived, resolve_selector
 from drkit.vault.points.selection import is_selected
 from tests.support.builders import source

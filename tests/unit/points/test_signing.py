@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from drkit.common.config.model import Config
-from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
+from drkit.config.model import Config
+from drkit.config.sections import Secret
 from drkit.vault.points import signing
 from tests.support import builders
 

@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.config.loader import parse_config
 from drkit.common.progress import PlainReporter
-from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.wal_archiver import resume_segment
-from drkit.sources.postgres.wal.wal_format import WalReader
-from drkit.sources.postgres.wal.wal_history import DumpChoice, choose_recovery, find_divergence, read_history
-from drkit.sources.postgres.wal.wal_marks import ServerProfile, WalMark
-from drkit.sources.postgres.wal.wal_spool import WalSpool
-from drkit.sources.postgres.wal.wal_windows import (
+from drkit.config.loader import parse_config
+from drkit.sources.postgres.wal.archive import WalArchive, WalListing
+from drkit.sources.postgres.wal.archiver import resume_segment
+from drkit.sources.postgres.wal.format import WalReader
+from drkit.sources.postgres.wal.history import DumpChoice, choose_recovery, find_divergence, read_history
+from drkit.sources.postgres.wal.marks import ServerProfile, WalMark
+from drkit.sources.postgres.wal.spool import WalSpool
+from drkit.sources.postgres.wal.windows import (
     BaseBackup,
     SegmentPiece,
     StoredSegments,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.sql.sql_session import RowTotals
+from drkit.cluster.sql.session import RowTotals
 from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
 
 END = b"\\.\n\n\n"

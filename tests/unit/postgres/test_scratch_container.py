@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed
 from drkit.common.sandbox import docker_client
+from drkit.config.sections import PostgresqlConfig
 from drkit.sources.postgres.scratch import container
 
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError
+from drkit.config.sections import Target
 from drkit.providers import naming
+from drkit.providers.base import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
-from drkit.providers.provider import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.target.infrastructure import resources_for_plan
 from drkit_lab.hetzner_api.project_state import validate_labels

@@ -15,7 +15,7 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
 from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, apply
-from drkit.sources.objects.restore.object_selection import spool_objects
+from drkit.sources.objects.restore.selection import spool_objects
 from tests.support.builders import NOON
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
 

@@ -11,17 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.k3s import DatastoreType
-from drkit.common.config.health_section import HealthUrl
-from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
+from drkit.config.health_section import HealthUrl
+from drkit.config.patch_section import ObjectPatch
 from drkit.restore.provision import CreateServer
 from drkit.sources.k3s.restore.node_steps import RestoreDatastore
 from drkit.sources.postgres.restore.database_steps import CreateRoles, DatabaseStep
-from drkit.sources.volumes.volume_steps import LoadVolume
+from drkit.sources.volumes.steps import LoadVolume
+from drkit.steps.base import RestorePlan, Step, sort_steps
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import read_history
-from drkit.steps.step import RestorePlan, Step, sort_steps
 from tests.support.builders import source
 from tests.support.restore.planning import (
     MAIN,

@@ -30,18 +30,18 @@ from drkit.restore.open_backups import Backups
 from drkit.restore.planner import build_plan
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects
-from drkit.sources.objects.restore.object_steps import ApplyManifests
+from drkit.sources.objects.restore.steps import ApplyManifests
 from drkit.sources.postgres.restore import database_plan, database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
+from drkit.steps.base import RestorePlan, Step
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
-from drkit.steps.step import RestorePlan, Step
+from drkit.vault.base import VaultReader
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.points.point import SourceCopies
-from drkit.vault.vault import VaultReader
+from drkit.vault.points.model import SourceCopies
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 from tests.support.restore.planning import actions
 from tests.support.restore.step_runner import (
@@ -277,11 +277,11 @@ def test_concurrent_extraction_into_one_directory_is_refused(tmp_path: Path, mon
         )
 
     def write_concurrently(*_: object) -> None:
-        monkeypatch.setattr("drkit.steps.extraction.stream_archive", lambda *_: None)
+        monkeypatch.setattr("drkit.interfaces.extraction.stream_archive", lambda *_: None)
         with pytest.raises(TargetNotEmpty, match="is being written to by process"):
             write()
 
-    monkeypatch.setattr("drkit.steps.extraction.stream_archive", write_concurrently)
+    monkeypatch.setattr("drkit.interfaces.extraction.stream_archive", write_concurrently)
     assert [path.exists() for path in write()] == [True]
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from drkit.cluster.sql.connection import APPLICATION_NAME
-from drkit.cluster.sql.sql_session import Row
+from drkit.cluster.sql.session import Row
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.values import Ref
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT

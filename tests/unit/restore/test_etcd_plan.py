@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from drkit.cluster.nodes import local_firewall
-from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError, PreflightFailed
-from drkit.sources.k3s.etcd_hosts.etcd_host_source import parse_etcd_options
+from drkit.config.sections import Target
+from drkit.sources.k3s.etcd_hosts.source import parse_etcd_options
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreMode, RestoreRequest
-from drkit.steps.step import RestorePlan
 from drkit.target.infrastructure import resources_for_plan
 from tests.support.builders import source
 from tests.support.restore.planning import BackupContents, plan_restore

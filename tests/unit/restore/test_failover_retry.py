@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.session import StatementFailed
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed
 from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster import k3s
-from drkit.common.config.loader import load_config
-from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.config.loader import load_config
+from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode
 from drkit.sources.objects.restore.workloads_to_suspend import select_workloads

@@ -13,7 +13,7 @@ from drkit.common.errors import KubeUnreachable
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.restore.node_steps import LabelNodes, RemoveStaleObjects
 from drkit.sources.k3s.restore.stale_objects import NODES
-from drkit.steps.step import StepCall
+from drkit.steps.base import StepCall
 from drkit.target.admin_api import AdminApi
 from drkit.target.machines import NewNode
 from tests.support.kube.api_server import memory_api

@@ -12,8 +12,8 @@ from drkit.cluster.kube import restorable
 from drkit.cluster.kube.api import Object, Resource
 from drkit.sources.objects.restore.difference_rules import FIELD_RULES, ObjectPair, explain_difference
 from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
-from drkit.sources.objects.restore.object_selection import K3sComponents, spool_objects
-from drkit.sources.objects.restore.object_verification import (
+from drkit.sources.objects.restore.selection import K3sComponents, spool_objects
+from drkit.sources.objects.restore.verification import (
     CLUSTER_MANAGED,
     EXPIRED,
     REQUESTED,

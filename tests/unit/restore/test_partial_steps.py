@@ -11,9 +11,9 @@ import pytest
 
 from drkit.common.errors import RestoreFailed
 from drkit.common.values import to_document
-from drkit.restore.restore_report import RestoreReport
-from drkit.steps.step import ConcurrencyLimit, StepCall
-from drkit.steps.step_results import StepResult
+from drkit.restore.report import RestoreReport
+from drkit.steps.base import ConcurrencyLimit, StepCall
+from drkit.steps.results import StepResult
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan
 
 

@@ -17,8 +17,8 @@ from drkit.restore.traffic_cutover import UpdateDns
 from drkit.sources.k3s.restore.node_setups import WriteNodeFiles
 from drkit.sources.k3s.restore.node_steps import InstallK3s
 from drkit.sources.postgres.restore.database_steps import CreateRoles, planned_loads
-from drkit.sources.volumes.volume_steps import LoadVolume
-from drkit.steps.step import RestorePlan
+from drkit.sources.volumes.steps import LoadVolume
+from drkit.steps.base import RestorePlan
 from drkit.target.machines import assign_old_nodes
 from tests.support.builders import source
 from tests.support.restore.planning import (

@@ -9,12 +9,12 @@ import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.values import from_document, to_document
-from drkit.restore.previous_restores import find_conflicting, find_destroyable, find_resumable, read_previous
+from drkit.restore.previous_runs import find_conflicting, find_destroyable, find_resumable, read_previous
 from drkit.restore.rehearsals import list_rehearsals
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.restore_journal import StatusEntry, read_history, record_status
 from drkit.steps.restore_summaries import PlanSummary, RestoreSummary, RunStatus, points_in_use
-from drkit.steps.step_results import RecoveredPoints
+from drkit.steps.results import RecoveredPoints
 from tests.support.restore.step_runner import MACHINE, RESTORE_ID, FakeStep, make_config, make_plan, write_journal
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from drkit.providers.provider import ProvisionedServer
+from drkit.providers.base import ProvisionedServer
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.restore_journal import PlanEntry, StatusEntry, open_journal
 from drkit.steps.restore_summaries import RunStatus

@@ -11,7 +11,7 @@ from ruamel.yaml import YAML
 
 from drkit.cluster.kube.api import DRKIT_LABELS
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
-from drkit.sources.objects.restore.object_steps import NamespaceLabelTransform, SuspendTransform
+from drkit.sources.objects.restore.steps import NamespaceLabelTransform, SuspendTransform
 from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch
 from drkit.target.rehearsal_namespaces import EXPIRES_LABEL, REHEARSAL_LABEL, expired_namespaces, namespace_labels
 

@@ -30,16 +30,16 @@ from drkit.common.progress import PlainReporter
 from drkit.common.retries import Backoff
 from drkit.common.state_files import Journal
 from drkit.common.values import Ref, from_document, to_document
-from drkit.providers.provider import ProvisionedServer
-from drkit.restore.restore_report import RestoreReport, find_critical_path
+from drkit.providers.base import ProvisionedServer
+from drkit.restore.report import RestoreReport, find_critical_path
 from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, LoadDatabase, LoadedDatabase
 from drkit.steps import executor
+from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall, sort_steps
 from drkit.steps.executor import ready_steps
 from drkit.steps.restore_journal import RestoreHistory, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall, sort_steps
-from drkit.steps.step_results import OldDnsRecord, StepResult
+from drkit.steps.results import OldDnsRecord, StepResult
 from drkit.steps.target_lock import running_restores
 from drkit.target.machines import CreatedServer, NewNode
 from tests.support.restore.step_runner import FakeStep, make_backups, make_plan, run_plan, write_journal

@@ -16,18 +16,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cli.restore_output import format_plan
-from drkit.common.config.sections import ClusterConfig
 from drkit.common.time_axis import GAP_WIDTH, TimeAxis
 from drkit.common.values import to_document
-from drkit.restore import report_output, restore_report
-from drkit.restore.restore_report import AttemptReport, PlanPreview, RestoreReport
+from drkit.config.sections import ClusterConfig
+from drkit.restore import report as restore_report
+from drkit.restore import report_output
+from drkit.restore.report import AttemptReport, PlanPreview, RestoreReport
 from drkit.service.read_status import measures_rto, read_latest_restores
+from drkit.steps.base import RestorePlan, Step, StepCategory
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import RestoreMode
 from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.step import RestorePlan, Step, StepCategory
-from drkit.steps.step_results import StepMessage, StepResult
+from drkit.steps.results import StepMessage, StepResult
 from tests.support import html_checks
 from tests.support.builders import NOON
 from tests.support.restore.planning import config, reference_plan

@@ -12,9 +12,9 @@ from drkit.common.progress import PlainReporter
 from drkit.restore import old_cluster, run
 from drkit.restore.attempt import Attempt
 from drkit.restore.fencing import Fence
+from drkit.steps.base import RestorePlan
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import journal_paths
-from drkit.steps.step import RestorePlan
 from tests.support.restore.step_runner import ETCD, make_backups, make_config, make_plan, write_journal
 
 

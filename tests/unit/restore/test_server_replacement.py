@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode, connect_machine
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.sections import ClusterConfig, Server, SshConfig
-from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
+from drkit.cluster.views.nodes import NodeView
+from drkit.config.sections import ClusterConfig, Server, SshConfig
+from drkit.providers.base import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
 from drkit.restore import old_cluster, provision
 from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets

@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from drkit.cluster.sql.connection import APPLICATION_NAME
-from drkit.cluster.sql.sql_session import Row, SqlSession
+from drkit.cluster.sql.session import Row, SqlSession
 from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres import fingerprints

@@ -18,7 +18,7 @@ from drkit.sources.k3s.restore import cluster_api, stale_objects
 from drkit.sources.k3s.restore.node_steps import ResumeWorkloads
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
 from drkit.sources.postgres.restore.database_steps import LoadDatabase
-from drkit.sources.volumes.volume_steps import LoadVolume
+from drkit.sources.volumes.steps import LoadVolume
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.builders import source
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api

@@ -9,12 +9,12 @@ import pytest
 
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.values import Ref, from_document, to_document
-from drkit.providers.provider import ProviderVolume
+from drkit.providers.base import ProviderVolume
 from drkit.sources.objects.restore.database_clients import find_database_clients, find_database_references
-from drkit.sources.volumes.volume_claims import NetworkVolume
-from drkit.sources.volumes.volume_steps import LoadVolume
+from drkit.sources.volumes.claims import NetworkVolume
+from drkit.sources.volumes.steps import LoadVolume
+from drkit.steps.base import RestorePlan
 from drkit.steps.executor import ready_steps
-from drkit.steps.step import RestorePlan
 from drkit.target.infrastructure import resources_for_plan
 from tests.support.builders import source
 from tests.support.restore.planning import MAIN, REFERENCE, config, make_backup, reference_sources, resolve_restore

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common.config.time_formats import validate_cron
+from drkit.config.time_formats import validate_cron
 from drkit.service.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_handled_until, due_since, next_due_time
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -14,7 +14,7 @@ from drkit.service.schedule import job_records, job_runner
 from drkit.service.schedule.job_records import FinishedRun, JobRecord
 from drkit.service.schedule.job_summaries import MAX_SUMMARY_LENGTH, summarize_run
 from drkit.service.schedule.jobs import CronSchedule, DueRun, ScheduledJob
-from drkit.service.schedule.schedule_overview import describe_job
+from drkit.service.schedule.overview import describe_job
 
 NIGHTLY = CronSchedule("0 3 * * *")
 JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))

@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
+from drkit.config.loader import load_config
 from drkit.service.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
-from drkit.service.schedule.schedule_overview import JobOverview, describe_job
+from drkit.service.schedule.overview import JobOverview, describe_job
 
 VAULTS = """\
 vaults:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, SchedulerLocked
+from drkit.config.model import Config
 from drkit.service.monitor.job_events import JobChange, JobOutcome
 from drkit.service.schedule import systemd_unit
 from drkit.service.schedule.metrics_publisher import MetricsPublisher, metrics_arguments

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.common import host_keys
-from drkit.common.config.sections import VaultSsh
+from drkit.cluster import host_keys
+from drkit.config.sections import VaultSsh
 from drkit.vault import borg_command
 from drkit.vault.borg import narrowest_glob
 

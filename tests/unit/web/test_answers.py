@@ -18,10 +18,10 @@ from drkit.service.schedule.console_supervisor import ConsoleDirectory
 from drkit.service.schedule.job_logs import RETAINED_LOGS, JobLogs, LogLine
 from drkit.service.schedule.job_records import StartedRun, crashed_run
 from drkit.web.mailbox import Mailbox
-from drkit.web.pages.browse_page import list_folder
-from drkit.web.pages.plan_page import new_table_name
-from drkit.web.pages.report_pages import ListRunbooks, RunbookTitles
-from drkit.web.pages.time_line_page import DRILLS, EventMark, TimeLineEvent, build_time_line
+from drkit.web.pages.browse import list_folder
+from drkit.web.pages.plan import new_table_name
+from drkit.web.pages.reports import ListRunbooks, RunbookTitles
+from drkit.web.pages.time_line import DRILLS, EventMark, TimeLineEvent, build_time_line
 from drkit.web.server.page_view import PageView
 from tests.support.builders import NOON
 

@@ -13,16 +13,16 @@ from collections.abc import Callable, Sequence
 from drkit.cluster import k3s, node_pools
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
-from drkit.cluster.views.data_views import ConfigMapView, SecretView
-from drkit.cluster.views.workload_views import DeploymentView
+from drkit.cluster.views.data import ConfigMapView, SecretView
+from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.errors import KubeRefused
 from drkit.sources.k3s.restore.install_k3s import NEW_TOKEN_PATH
 from drkit.sources.k3s.restore.node_replacement import address_replacer
 from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.objects.restore.difference_rules import READDRESSED_ANNOTATION
 from drkit.sources.objects.restore.field_managers import patch_keeping_managers
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.step import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER
 

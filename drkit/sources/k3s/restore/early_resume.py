@@ -5,8 +5,8 @@ from __future__ import annotations
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore import cluster_api
 from drkit.sources.k3s.restore.node_steps import ResumedWorkloads
+from drkit.steps.base import ConcurrencyLimit, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.step import ConcurrencyLimit, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 
 

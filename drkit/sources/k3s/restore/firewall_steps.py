@@ -17,22 +17,22 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import local_firewall
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.common.text_format import join_truncated, printable
 from drkit.common.waiting import poll
-from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.hetzner.provider import HetznerProvider
 from drkit.providers.resource_planner import plan_own_firewall
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import address_replacer
 from drkit.sources.k3s.restore.node_setups import MachineStep, NodeSetups
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.step import Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.target.infrastructure import HETZNER, Infrastructure, machine_target
 from drkit.target.machines import NETWORK_STEP_ID, TargetMachines, ip_family
 

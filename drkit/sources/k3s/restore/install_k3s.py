@@ -15,12 +15,12 @@ from pathlib import Path
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY, is_compatible
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process, tar
-from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
+from drkit.config.sections import K3sInstallation
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.node_replacement import KERNEL_PARAMETERS_PATH
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup

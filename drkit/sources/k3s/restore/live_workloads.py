@@ -16,9 +16,9 @@ from drkit.sources.k3s.restore import cluster_api
 from drkit.sources.k3s.restore.node_steps import ResumedWorkloads
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS
 from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, controller_identity
-from drkit.sources.volumes.volume_claims import pod_claims
+from drkit.sources.volumes.claims import pod_claims
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import DataLocation, PlannedChange
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects, wait_for_deletions
 

@@ -10,10 +10,12 @@ from typing import Any
 from drkit.cluster import node_pools
 from drkit.cluster.k3s import DatastoreType
 from drkit.cluster.kube import fields
-from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
+from drkit.config.sections import Server
+from drkit.interfaces.extraction import ExtractCall
+from drkit.interfaces.restorer import Restorer
 from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, ServerFilesDetails
-from drkit.sources.k3s.etcd_hosts.etcd_steps import (
+from drkit.sources.k3s.etcd_hosts.steps import (
     InstallEtcd,
     RestoreExternalEtcd,
     choose_etcd_members,
@@ -38,17 +40,15 @@ from drkit.sources.k3s.restore.node_steps import (
 from drkit.sources.k3s.restore.unpack_files import unpack_node_files
 from drkit.sources.k3s.restore.vpn_steps import JoinTailnet, StartWireguard
 from drkit.sources.objects.details import ExportDetails
-from drkit.steps.extraction import ExtractCall
+from drkit.steps.base import Step
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import RestoreMode
-from drkit.steps.restorer import Restorer
-from drkit.steps.step import Step
 from drkit.target.infrastructure import SSH, provider_name
 from drkit.target.machines import assign_old_nodes, server_step_id
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked, read_json_archive
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 

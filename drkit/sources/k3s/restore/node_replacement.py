@@ -16,7 +16,7 @@ from drkit.cluster.nodes.datastore_type import bootstrap_key_for
 from drkit.common.errors import WrongKey
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
-from drkit.sources.k3s.etcd_hosts.etcd_settings import RestoredEtcd
+from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.network.cni_settings import interface_replacer, rewrite_manifest_file
 from drkit.sources.k3s.network.tailscale import with_key

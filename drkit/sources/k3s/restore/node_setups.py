@@ -11,22 +11,22 @@ from typing import Any
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.node_view import CONTROL_PLANE_LABEL
-from drkit.common.config import secrets
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import CONTROL_PLANE_LABEL
+from drkit.config import secrets
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.details import ETCD_HOST, DatastoreDetails, EtcdHostDetails, ServerFilesDetails
-from drkit.sources.k3s.etcd_hosts.etcd_settings import RestoredEtcd, ensure_authority
+from drkit.sources.k3s.etcd_hosts.settings import RestoredEtcd, ensure_authority
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.network.wireguard import CONFIG_PATH, MeshInterface, mesh_files, rewrite_mesh, tunnel_addresses
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode, RebuildSettings, find_cluster_token, find_old_node
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine
 from drkit.steps.request import RestoreMode
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import ConfiguredApi
 from drkit.target.machines import NewNode, TargetMachines, ip_family
 from drkit.vault.points.archive_reader import open_checked

@@ -11,9 +11,7 @@ from drkit.common.text_format import join_host_port
 from drkit.common.values import Ref, Timestamp
 from drkit.sources.k3s.network import cni_settings
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
-from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
-from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
-from drkit.sources.k3s.restore.restore_datastore import (
+from drkit.sources.k3s.restore.datastore import (
     DatastoreArchive,
     restore_etcd,
     restore_postgresql,
@@ -21,11 +19,13 @@ from drkit.sources.k3s.restore.restore_datastore import (
     start_all_components,
     start_api_only,
 )
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
+from drkit.sources.k3s.restore.node_setups import DATASTORE, MachineStep, NodeSetups, WriteNodeFiles
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.database_steps import pending_hosts, planned_databases
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
-from drkit.steps.step_results import StepResult
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import checking_hosts, connect_host
 from drkit.target.machines import TargetMachines

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
 from drkit.common.text_format import join_host_port
-from drkit.sources.k3s.etcd_hosts.etcd_settings import CLIENT_SETTINGS
+from drkit.sources.k3s.etcd_hosts.settings import CLIENT_SETTINGS
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, as_list

@@ -33,7 +33,7 @@ from drkit.sources.objects.restore.suspend_workloads import (
     suspend_patch,
 )
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
-from drkit.sources.volumes.volume_claims import affinity_hosts, find_uncovered_volumes
+from drkit.sources.volumes.claims import affinity_hosts, find_uncovered_volumes
 from drkit.vault.points.descriptor import UncoveredVolume
 
 ObjectsByKind = Mapping[Resource, list[Object]]

@@ -7,11 +7,11 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.base import Node
 from drkit.common import process
 from drkit.common.clock import SystemClock, format_timestamp
-from drkit.common.config import secrets
 from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.config import secrets
 from drkit.sources.k3s.details import ServerFilesDetails
 from drkit.sources.k3s.network import tailscale
 from drkit.sources.k3s.network.tailscale import TailscaleLogin
@@ -19,7 +19,7 @@ from drkit.sources.k3s.network.wireguard import mesh_files
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.install_k3s import run_script
 from drkit.sources.k3s.restore.node_setups import JoinedTailnet, NodeSetups, WriteNodeFiles
-from drkit.steps.step import RestoreContext, Step, StepCall, StepCategory
+from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.target.machines import TargetMachines
 
 _PARALLEL_MACHINES = 16

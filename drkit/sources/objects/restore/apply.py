@@ -27,7 +27,7 @@ from drkit.sources.objects.restore.apply_object import (
     LiveObjectIndex,
     ObjectApplier,
 )
-from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 
 Transform = Callable[[Object], Object | None]
 Progress = Callable[[int, int], None]

@@ -22,7 +22,7 @@ from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get
 from drkit.cluster.kube.restorable import desired_state, strip_generated_fields
 from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
-from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, managed_reason
+from drkit.sources.objects.restore.selection import K3sComponents, ObjectEntry, managed_reason
 from drkit.sources.objects.restore.suspend_workloads import replacing_patch
 
 _DELETE_SECONDS: Final = 30.0

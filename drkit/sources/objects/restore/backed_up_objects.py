@@ -24,7 +24,7 @@ from drkit.sources.objects.restore.isolation import (
     find_mentions,
     rename_in_objects,
 )
-from drkit.sources.objects.restore.object_selection import (
+from drkit.sources.objects.restore.selection import (
     MANIFESTS_SOURCE,
     SpooledObjects,
     parse_selector,
@@ -33,12 +33,12 @@ from drkit.sources.objects.restore.object_selection import (
 )
 from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, object_identity, resume
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_to_suspend
+from drkit.steps.base import RestoreContext
 from drkit.steps.request import RestoreRequest
-from drkit.steps.step import RestoreContext
 from drkit.target.machines import TargetMachines
+from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.descriptor import SourceEntry
-from drkit.vault.vault import Vault
 
 _BLOCK_BYTES = 256 * 1024
 

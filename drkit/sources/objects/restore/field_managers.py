@@ -19,7 +19,7 @@ from drkit.common.errors import KubeRefused
 from drkit.common.waiting import poll
 from drkit.sources.objects.restore.apply import apply_with_retries
 from drkit.sources.objects.restore.apply_object import ApplyRejected
-from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
+from drkit.sources.objects.restore.selection import ObjectEntry, SpooledObjects
 
 _STALL_SECONDS: Final = 10.0
 _ITSELF: Final = "."

@@ -11,8 +11,8 @@ from drkit.common.text_format import join_truncated
 from drkit.common.waiting import poll
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
 from drkit.sources.objects.restore.field_managers import return_fields
-from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, ObjectEntry
-from drkit.steps.step import Step, StepCall, StepCategory
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 
 _REPLICAS_SECONDS: Final = 60.0

@@ -8,14 +8,14 @@ from typing import Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Discovery, KubeApi, Object, get_if_exists, list_if_served
 from drkit.common.waiting import poll_with_backoff
-from drkit.sources.objects.restore.object_selection import (
+from drkit.sources.objects.restore.selection import (
     ADDONS,
     CHARTS,
     K3sComponents,
     ObjectEntry,
     parse_k3s_components,
 )
-from drkit.sources.volumes.volume_claims import is_bound
+from drkit.sources.volumes.claims import is_bound
 
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pydantic import Field
 
 from drkit.common.redaction import mask
-from drkit.steps.step import RestoreContext
-from drkit.steps.step_results import StepResult
+from drkit.steps.base import RestoreContext
+from drkit.steps.results import StepResult
 
 
 class AppliedObjects(StepResult):

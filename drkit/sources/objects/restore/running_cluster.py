@@ -12,12 +12,12 @@ from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, CONFIG_MAPS, POOLERS, SECRETS, SUSPENDABLE_KINDS
 from drkit.sources.objects.restore.apply import Transform
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects
-from drkit.sources.objects.restore.object_selection import ObjectEntry
+from drkit.sources.objects.restore.selection import ObjectEntry
 from drkit.sources.objects.restore.suspend_workloads import ObjectIdentity, awaited_sources, object_identity, withhold
 from drkit.sources.objects.restore.workloads_to_suspend import workloads_without_data
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_contents import PendingData, PlannedChange
-from drkit.steps.step import RestoreContext
 from drkit.target.live_objects import LiveObjects
 
 _MAX_LISTED_FIELDS = 5

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.cluster.sql.connection import Dsn, Login, libpq_environment
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.redaction import public_messages
+from drkit.cluster.sql.session import (
     ManagedSession,
     QueryResult,
     StatementFailed,
@@ -22,7 +23,6 @@ from drkit.cluster.sql.sql_session import (
     indicates_closed_port,
     indicates_server_loss,
 )
-from drkit.cluster.sql.sql_text import public_messages
 from drkit.common import process, watchdog
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace

@@ -17,7 +17,7 @@ from typing import Self
 
 from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.cluster.sql import sql_session
+from drkit.cluster.sql import session
 from drkit.cluster.sql.connection import Login
 from drkit.cluster.sql.pod_client import SOCKET_DIRECTORY, PodClient
 from drkit.cluster.sql.stored_settings import UNKNOWN_MAJOR
@@ -79,8 +79,8 @@ class PodPgRestore:
     def _read_trailer(self, running: PodProcess, marker: bytes) -> bytes:
         output = bytearray()
         while marker not in output[-2 * _BLOCK :] or output.count(marker) < 2:  # noqa: PLR2004 - markers enclose the trailer
-            if len(output) > sql_session.MAX_OUTPUT_BYTES:
-                raise RestoreFailed(f"{self.label} printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of errors")
+            if len(output) > session.MAX_OUTPUT_BYTES:
+                raise RestoreFailed(f"{self.label} printed more than {session.MAX_OUTPUT_BYTES} bytes of errors")
             block = os.read(running.fileno(), _BLOCK)
             if not block:
                 running.finish()

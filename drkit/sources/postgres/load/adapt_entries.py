@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 
-from drkit.cluster.sql.sql_session import SqlSession, split_identifiers
+from drkit.cluster.sql.session import SqlSession, split_identifiers
 from drkit.sources.postgres import extensions
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_other_releases

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_literal
+from drkit.cluster.sql.session import SqlSession, quote_literal
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from drkit.cluster.sql.sql_session import SqlSession
+from drkit.cluster.sql.session import SqlSession
 
 # The defaults of a schema are added to those of the database, which replace the built-in ones.
 # https://www.postgresql.org/docs/18/catalog-pg-default-acl.html

@@ -16,11 +16,11 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 
 from drkit.cluster.sql.connection import Login
-from drkit.cluster.sql.sql_session import ManagedSession, QueryResult, SqlSession, quote_identifier
+from drkit.cluster.sql.session import ManagedSession, QueryResult, SqlSession, quote_identifier
 from drkit.sources.postgres.dump_format import DATA, TABLE_DATA, Toc, TocEntry
 from drkit.sources.postgres.load import entry_code, pg_restore
-from drkit.sources.postgres.load.load_role import LoadRole, create_load_role
 from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
+from drkit.sources.postgres.load.temporary_role import LoadRole, create_load_role
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 
 LogIn = Callable[[Login], tuple[pg_restore.PgRestore, ManagedSession] | None]

@@ -20,9 +20,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from drkit.cluster.sql import sql_session
+from drkit.cluster.sql import session
 from drkit.cluster.sql.connection import UNDO_DATABASE_ROLE, Dsn, libpq_environment
-from drkit.cluster.sql.sql_text import public_reason
+from drkit.cluster.sql.redaction import public_reason
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import new_memory_file, widen_pipe, write_all
@@ -161,10 +161,10 @@ def _read_errors(fd: int, terminate: Callable[[], None]) -> bytes:
     with os.fdopen(fd, "rb") as pipe:
         while block := pipe.read1():
             output += block
-            if len(output) > sql_session.MAX_OUTPUT_BYTES:
+            if len(output) > session.MAX_OUTPUT_BYTES:
                 terminate()
                 raise RestoreFailed(
-                    f"pg_restore printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of errors",
+                    f"pg_restore printed more than {session.MAX_OUTPUT_BYTES} bytes of errors",
                     "look for their cause in the server's log",
                 )
     return bytes(output)

@@ -12,7 +12,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres import dump_format
 from drkit.sources.postgres.dump_format import Toc, TocEntry
 from drkit.sources.postgres.load import pg_restore

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dump_format import Toc
 from drkit.sources.postgres.extensions import installed_versions
-from drkit.sources.postgres.load.load_role import ROLE_PREFIX
+from drkit.sources.postgres.load.temporary_role import ROLE_PREFIX
 
 Schemas = dict[str, dict[str, Any]]
 """By name: the ``owner``, and that role's ``grants`` to others as ``[role, privilege]``. PUBLIC has no name."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
-from drkit.cluster.sql.sql_session import StatementFailed
+from drkit.cluster.sql.session import StatementFailed
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -29,7 +29,7 @@ from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.details import GlobalsDetails
 from drkit.sources.postgres.restore import cnpg_recreate
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
-from drkit.steps.step import StepCall
+from drkit.steps.base import StepCall
 
 _EXTERNAL_CLUSTER = "drkit-recovered"
 _START_SECONDS = 600.0

@@ -8,7 +8,7 @@ from typing import Final
 
 from drkit.cluster.kube.api import get_if_exists
 from drkit.cluster.kube.api_errors import is_transient
-from drkit.cluster.views.postgres_views import PostgresView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import KubeRefused, PreflightFailed, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import poll
@@ -16,7 +16,7 @@ from drkit.sources.postgres.restore.cnpg_spec import finishing_patch
 from drkit.sources.postgres.restore.database_steps import recreated_clusters
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, current_server, maintenance_session
-from drkit.steps.step import Step, StepCall, StepCategory
+from drkit.steps.base import Step, StepCall, StepCategory
 from drkit.target.admin_api import admin_api
 
 _WEBHOOK_SECONDS: Final = 60.0

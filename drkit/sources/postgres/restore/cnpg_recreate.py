@@ -22,7 +22,7 @@ from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
-from drkit.cluster.views.postgres_views import CLUSTER_LABEL
+from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.values import Ref
 from drkit.common.waiting import NotReady, wait_for

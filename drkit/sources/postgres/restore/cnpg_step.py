@@ -13,16 +13,16 @@ from drkit.common.errors import KubeRefused, PreflightFailed, PrerequisiteRefuse
 from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, POOLERS, SECRETS
 from drkit.sources.objects.restore.backed_up_objects import BackedUpObjects, admission_filter
-from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, ObjectEntry
-from drkit.sources.objects.restore.object_steps import by_selector, try_apply
 from drkit.sources.objects.restore.refused_objects import refusal_lookup
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, ObjectEntry
+from drkit.sources.objects.restore.steps import by_selector, try_apply
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_recreate import is_created_by
 from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster, build_replacement, find_incompatibilities
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, planned_databases, planned_loads
+from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.request import RestoreMode
-from drkit.steps.step import RestoreContext, RestorePlan, Step, StepCall
 from drkit.target.admin_api import admin_api
 
 _CREATE_HINT: Final = "create the Cluster empty (for its manifest: drkit extract --only manifests --into DIR)"

@@ -10,10 +10,11 @@ from tempfile import gettempdir
 
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.sql.connection import APPLICATION_NAME
-from drkit.common.config.sections import DsnDatabase, LiveTarget
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
 from drkit.common.progress import Task
 from drkit.common.values import Ref
+from drkit.config.sections import DsnDatabase, LiveTarget
+from drkit.interfaces.restorer import RestoredTable, Restorer, TableRestorer
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
@@ -32,10 +33,9 @@ from drkit.sources.postgres.restore.database_steps import (
 )
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.steps.base import RestoreContext
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
 from drkit.steps.request import LATEST, RestoreMode, TableRequest
-from drkit.steps.restorer import RestoredTable, Restorer, TableRestorer
-from drkit.steps.step import RestoreContext
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
 
@@ -160,13 +160,13 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
 
 
 def _plan_handover(draft: PlanDraft) -> None:
-    from drkit.sources.objects.restore import object_steps  # noqa: PLC0415 - slow to import
+    from drkit.sources.objects.restore import steps  # noqa: PLC0415 - slow to import
     from drkit.sources.postgres.restore import cnpg_handover  # noqa: PLC0415 - slow to import
 
     if draft.mode is RestoreMode.ETCD:
-        draft.add(RestorePhase.OWNERS, object_steps.RestoreOwners())
+        draft.add(RestorePhase.OWNERS, steps.RestoreOwners())
     elif draft.mode is RestoreMode.PARTIAL:
-        draft.add(RestorePhase.SERVER_DATA, object_steps.ApplyDatabaseObjects())
+        draft.add(RestorePhase.SERVER_DATA, steps.ApplyDatabaseObjects())
     draft.add(RestorePhase.OWNERS, cnpg_handover.RestoreBootstrap())
     draft.add(RestorePhase.HANDOVER, cnpg_handover.AwaitDatabaseReplicas())
 
@@ -283,7 +283,7 @@ def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
 def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) -> None:
     """Warn about dumps that may contain code of other roles than the user in the connection string.
 
-    A plan does not connect, so it cannot know whether ``drkit.sources.postgres.load.load_role`` will be available.
+    A plan does not connect, so it cannot know whether ``drkit.sources.postgres.load.temporary_role`` will be available.
     """
     users = {}
     for entry in draft.target.databases:

@@ -9,22 +9,22 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import ClassVar
 
-from drkit.cluster.sql.sql_session import quote_identifier, quote_literal
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.common.config.sections import LiveTarget, source_matches, source_names
+from drkit.cluster.sql.session import quote_identifier, quote_literal
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.redaction import mask
 from drkit.common.values import Ref
+from drkit.config.sections import LiveTarget, source_matches, source_names
 from drkit.sources.objects.restore.refused_objects import AppliedObjects
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
-from drkit.sources.postgres.load.load_dump import RefusedObject
+from drkit.sources.postgres.load.run import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
-from drkit.sources.postgres.restore.restore_roles import create_roles, missing_roles
+from drkit.sources.postgres.restore.roles import create_roles, missing_roles
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.swap_database import (
     MAX_NAME_BYTES,
@@ -42,10 +42,10 @@ from drkit.sources.postgres.restore.target_database import (
     maintenance_session,
 )
 from drkit.sources.postgres.stored_dump import read_globals
+from drkit.steps.base import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import DataLocation, PlannedChange
 from drkit.steps.request import LATEST, RestoreRequest
-from drkit.steps.step import PARALLEL_LOADS, ConcurrencyLimit, RestoreContext, RestorePlan, Step, StepCall, StepCategory
-from drkit.steps.step_results import GivenUp, StepResult
+from drkit.steps.results import GivenUp, StepResult
 from drkit.target.admin_api import admin_api
 from drkit.target.live_objects import LiveObjects
 

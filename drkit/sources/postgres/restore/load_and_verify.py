@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.session import (
     INVALID_PARAMETER_VALUE,
     UNTRANSLATABLE_CHARACTER,
     WRONG_OBJECT_TYPE,
@@ -33,7 +33,7 @@ from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.details import DumpDetails
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.default_privileges import DefaultPrivileges
-from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
+from drkit.sources.postgres.load.run import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.restore import target_fit
 from drkit.sources.postgres.restore.staging_database import (
     admit_all_roles,
@@ -67,7 +67,7 @@ from drkit.sources.postgres.restore.target_database import (
 )
 from drkit.sources.postgres.source_settings import owner_settings, set_statement
 from drkit.sources.postgres.stored_dump import open_stored_dump
-from drkit.vault.vault import Vault
+from drkit.vault.base import Vault
 
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal
 from drkit.common.errors import PreflightFailed
 from drkit.sources.postgres.source_settings import set_statement
 

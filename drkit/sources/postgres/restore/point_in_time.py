@@ -15,15 +15,14 @@ from pathlib import Path
 
 from drkit.common import process
 from drkit.common.clock import format_timestamp
-from drkit.common.config.sections import CnpgDatabase, Database, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint, PreflightFailed, RestoreFailed
 from drkit.common.redaction import mask
 from drkit.common.watchdog import Watchdog
+from drkit.config.sections import CnpgDatabase, Database, source_matches, source_names
 from drkit.sources.postgres.details import DATABASE_TRAITS, DumpDetails
 from drkit.sources.postgres.restore import recovered_dumps
-from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
-from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-from drkit.sources.postgres.wal.wal_history import (
+from drkit.sources.postgres.wal.archive import WalArchive, WalListing
+from drkit.sources.postgres.wal.history import (
     MAX_LAG_SECONDS,
     DatabaseDropped,
     DumpChoice,
@@ -39,21 +38,22 @@ from drkit.sources.postgres.wal.wal_history import (
     refuse_absence,
     refuse_fallback,
 )
-from drkit.sources.postgres.wal.wal_recovery import RecoveredServer, recover
-from drkit.sources.postgres.wal.wal_spool import audit_with_spools, wait_for_archivers
-from drkit.sources.postgres.wal.wal_streams import source_of
-from drkit.sources.postgres.wal.wal_windows import windows_for
+from drkit.sources.postgres.wal.recovery import RecoveredServer, recover
+from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS
+from drkit.sources.postgres.wal.spool import audit_with_spools, wait_for_archivers
+from drkit.sources.postgres.wal.streams import source_of
+from drkit.sources.postgres.wal.windows import windows_for
 from drkit.steps import restore_journal
+from drkit.steps.base import RecoveryStep, RestoreContext, StepCall
 from drkit.steps.recovered_points import RECOVERED, create_point_directory, recovered_descriptor
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_summaries import journal_paths
-from drkit.steps.step import RecoveryStep, RestoreContext, StepCall
-from drkit.steps.step_results import RecoveredPoints
+from drkit.steps.results import RecoveredPoints
+from drkit.vault.base import ConfiguredVaults
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry
 from drkit.vault.points.selection import is_selected, select_newest
-from drkit.vault.vault import ConfiguredVaults
 
 _ACCEPTED = "accepted, although data may be missing: "
 

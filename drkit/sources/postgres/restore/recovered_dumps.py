@@ -13,7 +13,7 @@ import psycopg
 from psycopg import sql
 
 from drkit.cluster.sql.connection import libpq_environment
-from drkit.cluster.sql.sql_text import public_reason
+from drkit.cluster.sql.redaction import public_reason
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import MemoryStream
@@ -25,11 +25,11 @@ from drkit.sources.postgres.details import DATABASE_TRAITS, GLOBALS_TRAITS
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.role_script import read_role_script
 from drkit.sources.postgres.scratch.server import ScratchServer
-from drkit.sources.postgres.wal.wal_recovery import RecoveredServer
+from drkit.sources.postgres.wal.recovery import RecoveredServer
 from drkit.steps.recovered_points import RECOVERED
+from drkit.vault.base import ArchiveInput
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import OK, SourceEntry
-from drkit.vault.vault import ArchiveInput
 
 _BLOCK_BYTES = 1024 * 1024
 _LIST_UNLOGGED_TABLES = (

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from drkit.cluster.sql.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
+from drkit.cluster.sql.session import TableScan, quote_identifier, quote_literal, split_identifiers
 from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres.client.programs import client_major

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from drkit.cluster.sql.connection import APPLICATION_NAME
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.session import (
     DUPLICATE_DATABASE,
     OBJECT_IN_USE,
     SqlSession,

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from concurrent.futures import wait
 from typing import Any
 
-from drkit.cluster.sql.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.cluster.sql.session import SqlSession, quote_identifier, quote_literal, try_statement
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import system_catalog

@@ -14,7 +14,7 @@ from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.cluster.sql.connection import Login
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.session import (
     ManagedSession,
     Row,
     SqlSession,

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from drkit.cluster.sql.sql_session import (
+from drkit.cluster.sql.session import (
     INSUFFICIENT_PRIVILEGE,
     SqlSession,
     StatementFailed,

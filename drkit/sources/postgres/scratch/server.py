@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from drkit.cluster.sql.connection import Dsn
-from drkit.cluster.sql.sql_text import public_messages
+from drkit.cluster.sql.redaction import public_messages
 from drkit.cluster.sql.stored_settings import startup_options
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, VerificationFailed

@@ -14,12 +14,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from drkit.common import process
-from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.progress import Reporter
-from drkit.common.sandbox import docker_client, sandbox_command
-from drkit.common.sandbox.sandbox_command import Sandbox
+from drkit.common.sandbox import command, docker_client
+from drkit.common.sandbox.command import Sandbox
 from drkit.common.sandbox.scratch_space import LOG, find_scratch_directory, make_directories, scratch_workspace
+from drkit.config.sections import PostgresqlConfig
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit.sources.postgres.scratch import container
@@ -129,7 +129,7 @@ def start_scratch_server(
     bin_dir = programs.find_server_bin_dir(major, bin_dirs)
     if bin_dir is not None:
         try:
-            sandbox = sandbox_command.find_sandbox()
+            sandbox = command.find_sandbox()
             return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
         except PreflightFailed as error:
             if not docker_client.engine_version():

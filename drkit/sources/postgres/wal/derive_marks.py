@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from pathlib import Path
 
+from drkit.sources.postgres.wal.format import WalEntry, WalReader
+from drkit.sources.postgres.wal.marks import UNLISTED, WalMark
 from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS, Heartbeat
-from drkit.sources.postgres.wal.wal_format import WalEntry, WalReader
-from drkit.sources.postgres.wal.wal_marks import UNLISTED, WalMark
 
 _MAX_DROPS = 20
 _MAX_OPEN_TRANSACTIONS = 100_000

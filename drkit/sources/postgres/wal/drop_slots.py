@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from drkit.common import state
-from drkit.common.config.model import Config
-from drkit.common.config.sections import WAL, Database
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
-from drkit.sources.postgres.wal.wal_archive import WalArchive
-from drkit.sources.postgres.wal.wal_archiver import archive_now
-from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams, source_of
+from drkit.config.model import Config
+from drkit.config.sections import WAL, Database
+from drkit.sources.postgres.wal.archive import WalArchive
+from drkit.sources.postgres.wal.archiver import archive_now
+from drkit.sources.postgres.wal.streams import WalStream, configured_streams, source_of
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.archive_names import slug
 

@@ -25,8 +25,8 @@ from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.common.values import ExactTimestamp, Value
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.wal.wal_format import PAGE_HEADER_BYTES, SEGMENT_HEADER_BYTES
-from drkit.sources.postgres.wal.wal_marks import MAX_DATABASES, UNLISTED, ServerProfile, WalMark, parse_lsn
+from drkit.sources.postgres.wal.format import PAGE_HEADER_BYTES, SEGMENT_HEADER_BYTES
+from drkit.sources.postgres.wal.marks import MAX_DATABASES, UNLISTED, ServerProfile, WalMark, parse_lsn
 
 if TYPE_CHECKING:
     import psycopg

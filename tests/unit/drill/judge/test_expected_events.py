@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import (
     BACKUP_ENDED,
     NEW_PRIMARY,

@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common.errors import UsageError
 from drkit.drill.history import report_drill
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import ProbeResult, Recorder
 from drkit.drill.verdict import INVALID, Verdict
 from tests.support.drill.record_builder import typical_drill

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import list_requirements

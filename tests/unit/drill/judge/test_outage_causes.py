@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from drkit.drill import record
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
 from drkit.drill.verdict import DETECTION, NO_API, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
 from tests.support.drill.record_builder import WORKER, RecordBuilder

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import PatchSurvival, RecordEntry
 from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import PATCHES_KEPT

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill.judge.entries import WriteAttempt
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.judge.write_safety import detect_two_primaries
 from drkit.drill.record import OK, BeginEntry
 from drkit.drill.report.verdict_text import list_requirements

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, RecordEntry, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE, Probe
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED

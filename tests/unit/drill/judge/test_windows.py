@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from drkit.drill.judge.judge import judge_record
 from drkit.drill.judge.outages import percentile
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import SteadyStateCheck
 from drkit.drill.resolved_scenario import HTTP
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED

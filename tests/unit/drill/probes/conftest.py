@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS, TABLE
+from drkit.drill.probes.database import DATABASE, SETUP_STATEMENTS, TABLE
 from drkit.sources.postgres.client.programs import unprivileged_user
 from drkit_lab import postgres
 from drkit_lab.postgres import LabPostgres

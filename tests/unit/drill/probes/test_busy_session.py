@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
 from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, RecordEntry, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import TCP, Probe

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.clock import parse_timestamp
 from drkit.drill import record
-from drkit.drill.probes.probe_database import DATABASE, TABLE, LedgerInstance, read_all_instances
+from drkit.drill.probes.database import DATABASE, TABLE, LedgerInstance, read_all_instances
 from drkit.drill.probes.prober import EchoServer, start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, BeginEntry, EndEntry, FaultPhase, Recorder, SteadyStateCheck

@@ -6,8 +6,8 @@ import asyncio
 import time
 from pathlib import Path
 
+from drkit.drill.probes.client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.network_clients import HttpProbeClient, TcpProbeClient
-from drkit.drill.probes.probe_client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.probes.sql_clients import create_sql_write_client
 from drkit.drill.record import FAILED, OK, ProbeResult, SkippedRequest, read_record

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.drill.probes.client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.network_clients import (
     DnsProbeClient,
     HttpProbeClient,
@@ -19,7 +20,6 @@ from drkit.drill.probes.network_clients import (
     create_control_client,
     create_kube_api_client,
 )
-from drkit.drill.probes.probe_client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import (
     DnsRequest,
     HttpRequest,

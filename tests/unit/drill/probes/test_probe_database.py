@@ -11,8 +11,8 @@ import pytest
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube.api import KubeClient
 from drkit.common.values import Ref
-from drkit.drill.probes import probe_database
-from drkit.drill.probes.probe_database import DATABASE, TABLE
+from drkit.drill.probes import database
+from drkit.drill.probes.database import DATABASE, TABLE
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 
@@ -32,17 +32,17 @@ def test_drill_creates_and_drops_only_its_own_database(
     )
     kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
     before = databases(postgres)
-    old = probe_database.create_database(kube, MAIN)
-    password = probe_database.create_database(kube, MAIN)
+    old = database.create_database(kube, MAIN)
+    password = database.create_database(kube, MAIN)
     assert old != password
     assert databases(postgres) == before | {DATABASE}
-    with postgres.dsn(DATABASE, user=probe_database.ROLE, password=password).connect() as connection:
+    with postgres.dsn(DATABASE, user=database.ROLE, password=password).connect() as connection:
         connection.execute(f"insert into {TABLE} (run, probe, number) values ('run', 'w', 1)")
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             connection.execute("drop database postgres")
-    probe_database.drop_database(kube, MAIN)
+    database.drop_database(kube, MAIN)
     assert databases(postgres) == before
-    probe_database.drop_database(kube, MAIN)
+    database.drop_database(kube, MAIN)
 
 
 def test_leftover_database_and_role_are_removed_once(
@@ -53,7 +53,7 @@ def test_leftover_database_and_role_are_removed_once(
         monkeypatch.setattr(f"drkit.cluster.cnpg.{name}", lambda *_, value=value: value)
     kube = cast("KubeClient", LocalPod(postgres, lab_directory / "postgres"))
     before = databases(postgres)
-    probe_database.create_database(kube, MAIN)
-    assert probe_database.drop_leftovers(kube) == ["postgres/main-db: the drill's database and role were dropped"]
+    database.create_database(kube, MAIN)
+    assert database.drop_leftovers(kube) == ["postgres/main-db: the drill's database and role were dropped"]
     assert databases(postgres) == before
-    assert probe_database.drop_leftovers(kube) == []
+    assert database.drop_leftovers(kube) == []

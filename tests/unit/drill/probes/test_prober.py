@@ -19,7 +19,7 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import ProberFailed
-from drkit.drill.probes.probe_database import DATABASE, TABLE
+from drkit.drill.probes.database import DATABASE, TABLE
 from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record

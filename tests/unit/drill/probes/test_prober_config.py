@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, ExecPlugin, KubeCredentials
-from drkit.drill.probes.probe_client import LocalProberError, RequestFailed, failure_reason, sanitize_reason
-from drkit.drill.probes.probe_database import compact_rows
+from drkit.drill.probes.client import LocalProberError, RequestFailed, failure_reason, sanitize_reason
+from drkit.drill.probes.database import compact_rows
 from drkit.drill.probes.prober_config import (
     AnyRequest,
     ConfiguredProbe,

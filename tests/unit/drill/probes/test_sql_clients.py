@@ -12,8 +12,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
-from drkit.drill.probes.probe_database import DATABASE, TABLE
+from drkit.drill.probes.client import RequestFailed, TunnelAddresses
+from drkit.drill.probes.database import DATABASE, TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
 from drkit.drill.probes.sql_clients import (
     APPLICATION_NAME,

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
+from drkit.config.sections import SshConfig
 from drkit.drill.probes.prober import EchoServer, TunnelPool, start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, TcpRequest
 from drkit.drill.record import OK, TUNNEL, Recorder

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.sql.connection import Dsn
-from drkit.cluster.sql.sql_session import ManagedSession
+from drkit.cluster.sql.session import ManagedSession
 from drkit.common.errors import SourceFailed
 from drkit.drill import preconditions
-from drkit.drill.probes.probe_database import DATABASE, TABLE, InstanceAccess, LedgerInstance, read_all_instances
+from drkit.drill.probes.database import DATABASE, TABLE, InstanceAccess, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase

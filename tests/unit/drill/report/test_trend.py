@@ -10,14 +10,14 @@ from statistics import median
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.views.workload_views import DeploymentView
+from drkit.cluster.views.workloads import DeploymentView
 from drkit.common.clock import parse_timestamp
 from drkit.common.values import to_document
 from drkit.drill import history, record
-from drkit.drill.judge.judge import judge_record
+from drkit.drill.judge.run import judge_record
 from drkit.drill.record import record_journal
 from drkit.drill.report import trend, verdict_text
-from drkit.drill.report.suite_report import SuiteResult
+from drkit.drill.report.suite import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
 from drkit_lab.plugin import PROVIDER
 from tests.support.drill import example, record_builder

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from drkit.common.values import to_document
 from drkit.drill.report import verdict_text
-from drkit.drill.report.suite_report import SkippedScenario, SuiteResult, render_suite
+from drkit.drill.report.suite import SkippedScenario, SuiteResult, render_suite
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
 

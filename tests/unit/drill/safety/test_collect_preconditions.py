@@ -14,13 +14,13 @@ from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease
+from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.nodes.node import Node
-from drkit.cluster.views.node_view import NodeView
-from drkit.cluster.views.pod_view import BudgetView, PodView
-from drkit.common.config.sections import DrillsConfig
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import BudgetView, PodView
 from drkit.common.errors import VaultUnreachable
 from drkit.common.values import Ref
+from drkit.config.sections import DrillsConfig
 from drkit.drill.preconditions import (
     BACKUP_LIMIT,
     affected_hosts,
@@ -36,7 +36,7 @@ from drkit.drill.refusals import ALL, BackupAge, Preconditions, find_refusals, i
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.catalog import Catalog
-from drkit.vault.points.point import Point
+from drkit.vault.points.model import Point
 from tests.support.builders import NOON, failed, point, source
 from tests.support.cluster_views import make_pod, snapshot_of
 from tests.support.kube.api_server import MemoryApi, memory_api, resource

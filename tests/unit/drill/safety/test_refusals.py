@@ -11,13 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.lease import LeaseHolder
-from drkit.cluster.views.node_view import NodeView
-from drkit.common.config.time_formats import parse_daily_window
+from drkit.cluster.views.nodes import NodeView
 from drkit.common.errors import UsageError
 from drkit.common.findings import Finding
 from drkit.common.values import Ref
+from drkit.config.time_formats import parse_daily_window
 from drkit.drill.cluster_health import health_problem
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.base import FaultAssessment
 from drkit.drill.refusals import (
     ALL,
     ASYNCHRONOUS,

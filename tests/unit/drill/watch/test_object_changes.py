@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.views.network_views import EndpointView, SliceView
-from drkit.cluster.views.node_view import NodeTaint, NodeView
-from drkit.cluster.views.pod_view import PodView
-from drkit.cluster.views.postgres_views import PostgresView
-from drkit.cluster.views.view import ObjectView
+from drkit.cluster.views.base import ObjectView
+from drkit.cluster.views.network import EndpointView, SliceView
+from drkit.cluster.views.nodes import NodeTaint, NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.cluster.views.postgres import PostgresView
 from drkit.common.clock import parse_timestamp
 from drkit.drill import record
 from drkit.drill.object_changes import REMOVED, ClusterChange, WatchedView, diff_views, target_views
-from drkit.providers.provider import HEALTHY, UNHEALTHY, UNKNOWN, TargetHealth
+from drkit.providers.base import HEALTHY, UNHEALTHY, UNKNOWN, TargetHealth
 from tests.support.cluster_views import readiness
 
 

@@ -20,7 +20,7 @@ from drkit.common.errors import ProviderFailed
 from drkit.drill import cluster_watcher, record
 from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
-from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
+from drkit.providers.base import HEALTHY, UNHEALTHY, TargetHealth
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.waiting import until
 

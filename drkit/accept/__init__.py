@@ -1,0 +1,1 @@
+"""Losses that the user accepts, so that drkit stops reporting them."""

@@ -1,0 +1,71 @@
+"""``audit()``: take a snapshot of the cluster, and check every rule against it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from drkit.audit.availability_level import AvailabilityLevel, determine_level
+from drkit.audit.collect_snapshot import collect_snapshot
+from drkit.audit.rules import RULES
+from drkit.audit.rules.base import RISKS, AuditFinding
+from drkit.audit.snapshot import BALANCER, AuditSnapshot
+from drkit.common.clock import SystemClock
+from drkit.common.values import Timestamp, Value
+from drkit.providers.plugins import find_plugin
+from drkit.vault.site import Site
+
+
+class UncheckedRule(Value):
+    """A rule whose input is unavailable. It is reported, because no findings would look like a pass."""
+
+    id: str
+    reason: str
+
+
+class AuditReport(Value):
+    """The result of an audit. Findings and unchecked rules are sorted by risk, highest first."""
+
+    cluster: str
+    taken: Timestamp
+    level: AvailabilityLevel
+    findings: tuple[AuditFinding, ...]
+    unchecked: tuple[UncheckedRule, ...]
+    limitations: tuple[str, ...]
+    """What could not be inspected, apart from the unchecked rules."""
+
+    @property
+    def count_by_risk(self) -> dict[str, int]:
+        return {risk: sum(finding.risk == risk for finding in self.findings) for risk in RISKS}
+
+    def count_at_least(self, risk: str) -> int:
+        """Count the findings of this risk or a higher one."""
+        return sum(finding.severity.rank >= RISKS[risk].rank for finding in self.findings)
+
+
+def audit(site: Site) -> AuditReport:
+    """Find the single points of failure of the live cluster, without changing it."""
+    snapshot = collect_snapshot(site, SystemClock().now())
+    plugin = find_plugin(site.config.drills.provider)
+    if plugin and (balancer_checks := plugin.balancer_checks(site.config.cluster.name)):
+        unknown = {part: reason for part, reason in snapshot.unknown.items() if part != BALANCER}
+        snapshot = replace(snapshot, balancer_checks=(*snapshot.balancer_checks, *balancer_checks), unknown=unknown)
+    return evaluate_snapshot(snapshot, site.config.cluster.name)
+
+
+def evaluate_snapshot(snapshot: AuditSnapshot, cluster: str) -> AuditReport:
+    """Check all rules whose input is available."""
+    findings: list[AuditFinding] = []
+    unchecked = []
+    for rule in sorted(RULES, key=lambda rule: -RISKS[rule.risk].rank):
+        if reasons := [snapshot.unknown[part] for part in rule.needs if part in snapshot.unknown]:
+            unchecked.append(UncheckedRule(id=rule.id, reason="; ".join(reasons)))
+        else:
+            findings += rule.find_violations(snapshot)
+    return AuditReport(
+        cluster=cluster,
+        taken=snapshot.taken,
+        level=determine_level(snapshot),
+        findings=tuple(findings),
+        unchecked=tuple(unchecked),
+        limitations=snapshot.limitations,
+    )

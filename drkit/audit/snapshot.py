@@ -1,0 +1,134 @@
+"""The snapshot of a cluster that an audit evaluates. Of a Secret, it keeps only the dates of a certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any, Final
+
+from drkit.cluster.declared_patches import PatchResult
+from drkit.cluster.kube import fields
+from drkit.cluster.views.cluster import ClusterView
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.postgres import POOLER_LABEL
+from drkit.cluster.views.workloads import WorkloadView
+from drkit.common.values import Ref
+from drkit.config.image_section import ImagesConfig
+from drkit.providers.power_control import BalancerCheck
+
+# Optional parts of a snapshot. A rule that needs an unavailable part is reported as not checked.
+PROVIDER: Final = "provider"
+BALANCER: Final = "balancer"
+BACKUPS: Final = "backups"
+ETCD: Final = "etcd"
+CERTIFICATES: Final = "certificates"
+INGRESS_CERTIFICATES: Final = "served"
+REPLICATION: Final = "replication"
+DATASTORE: Final = "datastore type"
+PATCHES: Final = "patches"
+
+
+@dataclass(frozen=True)
+class EtcdUsage:
+    """Database usage of an etcd member, in bytes."""
+
+    node: str
+    size: int
+    in_use: int
+    quota: int
+
+
+@dataclass(frozen=True)
+class CertificateInfo:
+    """The location and validity period of a certificate.
+
+    Attributes:
+        kind: ``k3s``, ``etcd`` or ``ingress``; ``k3s-authority`` or ``etcd-authority`` for a CA.
+        begins: start of the validity period; None for a CA.
+    """
+
+    kind: str
+    location: str
+    expires: datetime
+    begins: datetime | None = None
+
+
+@dataclass(frozen=True)
+class ReplicationLag:
+    """How far a replica is behind its primary."""
+
+    database: Ref
+    instance: str
+    seconds: float
+    size: int
+    """Bytes of WAL."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditSnapshot(ClusterView):
+    """The objects of a cluster, and everything else that an audit knows about it.
+
+    Attributes:
+        hetzner: the cluster's resources by collection, as the Hetzner API returns them.
+        configured_args: the k3s arguments in the files of each server.
+        has_local_firewall: whether all servers run hetzner-k3s's local firewall, which it installs on every node.
+        has_ipv6_firewall: whether they also run the unit that a restore adds to it.
+        heartbeat: how often kubelets renew their Lease. ``node-status-update-frequency`` does not change that.
+        datastore: the datastore type, such as ``sqlite``; empty if unknown.
+        patches: the result of ``drkit harden --plan`` for each declared patch.
+        sources: the names of the sources that are backed up.
+        images: which container images backups save.
+        saved_images: the full names of those in the newest backup.
+        vault_locations: the provider or host of each vault.
+        connections: name, host and port of each database that is configured by a connection string.
+        unknown: the optional parts that are unavailable, each with the reason.
+        limitations: messages about gaps that did not cause a rule to be skipped.
+    """
+
+    taken: datetime
+    hetzner: Mapping[str, Any] = field(default_factory=dict)
+    balancer_checks: tuple[BalancerCheck, ...] = ()
+    configured_args: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    has_local_firewall: bool = False
+    has_ipv6_firewall: bool = False
+    heartbeat: float = 10
+    datastore: str = ""
+    etcd: tuple[EtcdUsage, ...] = ()
+    certificates: tuple[CertificateInfo, ...] = ()
+    replication: tuple[ReplicationLag, ...] = ()
+    patches: tuple[PatchResult, ...] = ()
+    sources: tuple[str, ...] = ()
+    images: ImagesConfig = field(default_factory=ImagesConfig)
+    saved_images: frozenset[str] = frozenset()
+    vault_locations: tuple[str, ...] = ()
+    connections: tuple[tuple[str, str, int], ...] = ()
+    unknown: Mapping[str, str] = field(default_factory=dict)
+    limitations: tuple[str, ...] = ()
+
+    @property
+    def active_workloads(self) -> list[WorkloadView]:
+        """The workloads with at least one replica, except those of poolers, which have their own rules."""
+        return [workload for workload in self.workloads if workload.replicas and POOLER_LABEL not in workload.labels]
+
+    @property
+    def api_ports(self) -> dict[str, int]:
+        """The port of the Kubernetes API, by server."""
+        return {node.name: node.api_port for node in self.servers}
+
+    @property
+    def server_version(self) -> tuple[int, int, int] | None:
+        """The oldest version of a server, or of any node if no server is known."""
+        versions = (fields.parse_version(node.version) for node in self.servers or self.nodes)
+        return min(filter(None, versions), default=None)
+
+    def k3s_args(self, node: NodeView) -> tuple[str, ...]:
+        return node.k3s_args or self.configured_args.get(node.name, ())
+
+    def hetzner_resources(self, collection: str) -> list[dict[str, Any]]:
+        """Return the Hetzner resources of a collection, such as ``servers``."""
+        return [resource for resource in fields.items(self.hetzner, collection) if isinstance(resource, dict)]
+
+    def with_unknown(self, names: Iterable[str], reason: str) -> AuditSnapshot:
+        """Return a copy in which the named parts are marked as unavailable."""
+        return replace(self, unknown={**self.unknown, **dict.fromkeys(names, reason)})

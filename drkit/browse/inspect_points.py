@@ -1,0 +1,143 @@
+"""``drkit points list`` and ``show``: recovery points as the user may see them."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from drkit.common.errors import WrongKey
+from drkit.common.progress import Reporter
+from drkit.common.values import Timestamp, Value
+from drkit.interfaces.continuous_archive import ContinuousStatus
+from drkit.sources.kinds import kind_of, read_continuous_status
+from drkit.vault.copies.copied_vault import report_to
+from drkit.vault.points.catalog import open_descriptor
+from drkit.vault.points.descriptor import Descriptor, PointContents, Shrinkage, SourceEntry
+from drkit.vault.points.model import Point
+from drkit.vault.site import Site
+
+
+class PublicDescriptor(PointContents):
+    """A descriptor with only those details that may leave the vault unencrypted."""
+
+    complete: bool
+
+
+class LastVerified(Value):
+    """When, and at which level, all complete sources of a point were verified."""
+
+    at: Timestamp
+    level: str
+
+
+class PointCondition(Value):
+    """What has become of a point since it was sealed; see ``Point``."""
+
+    complete: bool
+    state: str
+    verified: LastVerified | None
+    missing: tuple[str, ...]
+    removed: tuple[str, ...]
+    """The missing sources that retention has removed."""
+    incomplete_in: tuple[str, ...]
+
+
+class ListedPoint(PointCondition):
+    """One line of the list. ``size`` is that of the ``intact`` sources."""
+
+    id: str
+    cluster: str
+    created: Timestamp
+    vaults: list[str]
+    shrinkage: tuple[Shrinkage, ...]
+    sources: tuple[SourceEntry, ...]
+    intact: int
+    size: int
+    partly_verified: bool
+
+
+class PointList(Value):
+    """The trusted points, newest first, and why others or entire vaults could not be read."""
+
+    points: list[ListedPoint]
+    problems: list[str]
+    continuous: tuple[ContinuousStatus, ...]
+    wrong_key: bool = Field(exclude=True)
+
+
+class ShownPoint(PointCondition, PointContents):
+    """One point with the public details of its sources."""
+
+    missing_copies: dict[str, str]
+    """What has happened to each archive that no longer exists, by the label of its source."""
+
+
+def list_points(site: Site, reporter: Reporter, from_vault: str = "") -> PointList:
+    """Return the recovery points that a restore could use, and the periods that continuous archives cover."""
+    catalog, vaults, _ = site.list_backups(from_vault)
+    report_to(vaults, reporter)
+    for problem in catalog.problems:
+        reporter.warn(problem.message_with_hint)
+    return PointList(
+        points=[list_entry(point) for point in catalog.points],
+        problems=[problem.message for problem in catalog.problems],
+        continuous=read_continuous_status(site.reading_from(vaults), reporter),
+        wrong_key=any(isinstance(problem, WrongKey) for problem in catalog.problems),
+    )
+
+
+def show_point(site: Site, name: str) -> ShownPoint:
+    """Return the point with an id, a unique prefix of it, or ``latest``."""
+    point = site.read_catalog().find(name)
+    descriptor = public_descriptor(open_descriptor(point, site.vaults, site.verifier))
+    missing = {}
+    for source in descriptor.sources:
+        if (source.name, source.vault) in point.missing_archives:
+            is_pruned = source.vault in point.pruned_vaults
+            missing[descriptor.label(source)] = "removed by retention" if is_pruned else "archive MISSING or changed"
+    return ShownPoint(**dict(descriptor) | dict(_condition(point)), missing_copies=missing)
+
+
+def public_descriptor(descriptor: Descriptor) -> PublicDescriptor:
+    """Reduce the details of each source to what its kind allows."""
+    sources = [
+        source.replace(details=kind_of(source).details.public_part(source.details)) for source in descriptor.sources
+    ]
+    return PublicDescriptor.model_validate({**dict(descriptor), "sources": sources, "complete": descriptor.complete})
+
+
+def list_entry(point: Point) -> ListedPoint:
+    """Return a point's entry in the list."""
+    return ListedPoint(
+        **dict(_condition(point)),
+        id=point.id,
+        cluster=point.summary.cluster,
+        created=point.created,
+        vaults=list(point.vaults),
+        shrinkage=point.shrinkage,
+        sources=point.summary.sources,
+        intact=len(point.complete_sources),
+        size=sum(source.size for source in point.complete_sources),
+        partly_verified=bool(point.verification_times()) and not point.verified,
+    )
+
+
+def _condition(point: Point) -> PointCondition:
+    verified = point.verified
+    return PointCondition(
+        complete=point.complete,
+        state=describe_state(point),
+        verified=LastVerified(at=verified.at, level=verified.level) if verified else None,
+        missing=point.missing_sources,
+        removed=point.pruned_sources,
+        incomplete_in=point.incomplete_in,
+    )
+
+
+def describe_state(point: Point) -> str:
+    """Describe whether a point is complete, naming any vault whose copy is not."""
+    if point.summary.before_undo and point.complete:
+        return "saved by undo"
+    if not point.complete:
+        return "partly pruned" if point.partly_pruned else "INCOMPLETE"
+    notes = [f"incomplete in vault {name}" for name in point.incomplete_in]
+    return ", ".join(["complete", *notes])

@@ -1,0 +1,143 @@
+"""Nodes, with the roles and arguments that k3s records on them, and the plans that upgrade them."""
+
+from __future__ import annotations
+
+import json
+
+from drkit.cluster import k3s
+from drkit.cluster.kube import fields
+from drkit.cluster.views.base import Items, LabelSelector, ObjectView, View, api_resource, at
+from drkit.common.values import Timestamp
+
+CONTROL_PLANE_LABEL = "node-role.kubernetes.io/control-plane"
+_MASTER_LABEL = "node-role.kubernetes.io/master"
+_ETCD_LABEL = "node-role.kubernetes.io/etcd"
+INTERNAL_IP = "InternalIP"
+_EXTERNAL_IP = "ExternalIP"
+
+
+class NodeAddress(View):
+    """An IP address or host name of a node."""
+
+    type: str = ""
+    address: str = ""
+
+
+class NodeTaint(View):
+    """Keeps pods without a matching toleration off a node."""
+
+    key: str = ""
+    effect: str = ""
+    time_added: Timestamp | None = None
+
+
+class NodeView(ObjectView):
+    """A server or an agent."""
+
+    resource = api_resource("v1", "nodes", "Node", namespaced=False)
+
+    resource_version: str | None = at("metadata.resourceVersion", default=None)
+    cordoned: bool = at("spec.unschedulable", default=False)
+    taints: Items[NodeTaint] = at("spec.taints", default=())
+    pod_cidr: str = at("spec.podCIDR", default="")
+    pod_cidrs: Items[str] = at("spec.podCIDRs", default=())
+    addresses: Items[NodeAddress] = at("status.addresses", default=())
+    version: str = at("status.nodeInfo.kubeletVersion", default="")
+    architecture: str = at("status.nodeInfo.architecture", default="")
+
+    @property
+    def is_server(self) -> bool:
+        return CONTROL_PLANE_LABEL in self.labels or _MASTER_LABEL in self.labels
+
+    @property
+    def is_etcd_member(self) -> bool:
+        return _ETCD_LABEL in self.labels
+
+    @property
+    def is_etcd_voter(self) -> bool:
+        """True unless k3s reports otherwise (pkg/etcd/etcd.go)."""
+        return self.condition("EtcdIsVoter").status in {"", "True"}
+
+    @property
+    def accepts_workloads(self) -> bool:
+        """Whether no permanent taint keeps ordinary pods off the node."""
+        permanent = (taint for taint in self.taints if not taint.key.startswith("node.kubernetes.io/"))
+        return not any(taint.effect in {"NoSchedule", "NoExecute"} for taint in permanent)
+
+    @property
+    def pod_ranges(self) -> tuple[str, ...]:
+        return self.pod_cidrs or tuple(filter(None, [self.pod_cidr]))
+
+    @property
+    def ips(self) -> tuple[str, ...]:
+        """The IP addresses, internal ones first."""
+        return (*self.addresses_of(INTERNAL_IP), *self.addresses_of(_EXTERNAL_IP))
+
+    @property
+    def all_addresses(self) -> set[str]:
+        """The IP addresses and host names."""
+        return {entry.address for entry in self.addresses}
+
+    @property
+    def address(self) -> str:
+        """The address for SSH. An external one is preferred, because drkit rarely runs inside the private network."""
+        return self.ips[-1] if self.ips else self.name
+
+    def addresses_of(self, address_type: str) -> list[str]:
+        return [entry.address for entry in self.addresses if entry.type == address_type and entry.address]
+
+    def as_server(self, name: str, address: str) -> NodeView:
+        """Return the node as ``cluster.servers`` describes it."""
+        return self.replace(
+            name=name,
+            labels={**self.labels, CONTROL_PLANE_LABEL: "true"},
+            addresses=(*self.addresses, NodeAddress(type=_EXTERNAL_IP, address=address)),
+        )
+
+    @property
+    def k3s_args(self) -> tuple[str, ...]:
+        """The arguments of k3s, including those from its configuration files."""
+        try:
+            args = json.loads(self.annotations.get("k3s.io/node-args", ""))
+        except (ValueError, RecursionError):
+            return ()
+        return tuple(arg for arg in fields.items(args) if isinstance(arg, str))
+
+    @property
+    def api_port(self) -> int:
+        return k3s.port_argument(self.k3s_args, "https-listen-port") or k3s.API_PORT
+
+    @property
+    def supervisor_port(self) -> int:
+        """The port on which other nodes join a server."""
+        return k3s.port_argument(self.k3s_args, "supervisor-port") or self.api_port
+
+    @property
+    def client_port(self) -> int:
+        """The loopback port of an agent's proxy to the API."""
+        return k3s.port_argument(self.k3s_args, "lb-server-port") or k3s.CLIENT_PORT
+
+
+class DrainSettings(View):
+    """How an upgrade empties a node."""
+
+    disable_eviction: bool = False
+
+
+class UpgradePlanView(ObjectView):
+    """A Plan of system-upgrade-controller."""
+
+    resource = api_resource("upgrade.cattle.io/v1", "plans", "Plan")
+
+    concurrency: int = at("spec.concurrency", default=0)
+    selector: LabelSelector | None = at("spec.nodeSelector", default=None)
+    drain: DrainSettings | None = at("spec.drain", default=None)
+
+    @property
+    def evicts(self) -> bool:
+        """Whether it drains a node first, and respects disruption budgets in doing so."""
+        return self.drain is not None and not self.drain.disable_eviction
+
+    def selects(self, node: NodeView) -> bool:
+        """Return whether it upgrades a node. Without a selector, it upgrades none."""
+        return self.selector is not None and self.selector.matches(node.labels)

@@ -1,0 +1,114 @@
+"""The Clusters and Poolers of CloudNativePG (api/v1/cluster_types.go, pooler_types.go)."""
+
+from __future__ import annotations
+
+from drkit.cluster.kube.api import Object
+from drkit.cluster.views.base import IsSet, Items, ObjectView, Strings, View, api_resource, at
+from drkit.cluster.views.pods import PodView
+from drkit.common.values import Ref, Timestamp
+
+CLUSTER_LABEL = "cnpg.io/cluster"
+POOLER_LABEL = "cnpg.io/poolerName"
+HEALTHY_PHASE = "Cluster in healthy state"
+_SYNCHRONOUS = "spec.postgresql.synchronous"
+
+
+class BackupSettings(View):
+    """Where CloudNativePG stores its own backups, or reads them from."""
+
+    barman_object_store: IsSet = False
+
+
+class PostgresView(ObjectView):
+    """A PostgreSQL cluster. Primaries are pod names; ``target_primary`` may also be ``pending``."""
+
+    resource = api_resource("postgresql.cnpg.io/v1", "clusters", "Cluster")
+
+    instances: int = at("spec.instances", default=1)
+    failover_delay: int = at("spec.failoverDelay", default=0)
+    lease_seconds: int = at("spec.primaryLease.leaseDurationSeconds", default=15)
+    anti_affinity: bool = at("spec.affinity.enablePodAntiAffinity", default=True)
+    isolation_check: bool = at("spec.probes.liveness.isolationCheck.enabled", default=True)
+    backup: BackupSettings | None = at("spec.backup", default=None)
+    external_clusters: Items[BackupSettings] = at("spec.externalClusters", default=())
+
+    synchronous_number: int = at(f"{_SYNCHRONOUS}.number", default=0)
+    data_durability: str = at(f"{_SYNCHRONOUS}.dataDurability", default="")
+    max_standby_names: int | None = at(f"{_SYNCHRONOUS}.maxStandbyNamesFromCluster", default=None)
+    standby_names_pre: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPre", default=())
+    standby_names_post: Items[str] = at(f"{_SYNCHRONOUS}.standbyNamesPost", default=())
+    min_sync_replicas: int = at("spec.minSyncReplicas", default=0)
+    max_sync_replicas: int = at("spec.maxSyncReplicas", default=0)
+
+    phase: str = at("status.phase", default="")
+    ready_instances: int | None = at("status.readyInstances", default=None)
+    instance_names: Items[str] = at("status.instanceNames", default=())
+    current_primary: str = at("status.currentPrimary", default="")
+    current_primary_since: Timestamp | None = at("status.currentPrimaryTimestamp", default=None)
+    target_primary: str = at("status.targetPrimary", default="")
+    target_primary_since: Timestamp | None = at("status.targetPrimaryTimestamp", default=None)
+
+    @property
+    def primary(self) -> str:
+        """The primary's pod; empty during a failover."""
+        return self.current_primary if self.current_primary == self.target_primary else ""
+
+    @property
+    def readiness(self) -> str:
+        """Such as ``1 of 2``."""
+        return f"{self.ready_instances or 0} of {self.instances}"
+
+    @property
+    def awaited_standbys(self) -> int:
+        """How many standbys a commit waits for; 0 with asynchronous replication (pkg/postgres/replication)."""
+        return self.synchronous_number or max(self.min_sync_replicas, self.max_sync_replicas)
+
+    @property
+    def requires_standbys(self) -> bool:
+        """Whether commits keep waiting if too few standbys are ready. With the legacy settings they do not."""
+        return bool(self.synchronous_number) and self.data_durability in {"", "required"}
+
+    @property
+    def external_standbys(self) -> int:
+        return len(self.standby_names_pre) + len(self.standby_names_post)
+
+    @property
+    def has_asynchronous_replicas(self) -> bool:
+        return self.instances > 1 and not self.awaited_standbys
+
+    def service(self, role: str) -> Ref:
+        """Return the Service of the primary (``rw``), of the replicas (``ro``) or of all instances (``r``)."""
+        return Ref(self.namespace, f"{self.name}-{role}")
+
+    def owns(self, pod: PodView) -> bool:
+        """Return whether a pod is one of its instances. Poolers and bootstrap jobs carry the cluster's label too."""
+        return (
+            Ref(pod.namespace, pod.labels.get(CLUSTER_LABEL, "")) == self.ref
+            and pod.labels.get("cnpg.io/podRole", "instance") == "instance"
+            and POOLER_LABEL not in pod.labels
+            and not any(owner.kind == "Job" for owner in pod.owners)
+        )
+
+
+class PoolerView(ObjectView):
+    """A PgBouncer in front of one Service of a PostgreSQL cluster. Its own Service has its name."""
+
+    resource = api_resource("postgresql.cnpg.io/v1", "poolers", "Pooler")
+
+    cluster_name: str = at("spec.cluster.name", default="")
+    role: str = at("spec.type", default="rw")
+    instances: int = at("spec.instances", default=1)
+    parameters: Strings = at("spec.pgbouncer.parameters", default={})
+    raw_pod_spec: Object = at("spec.template.spec", default={})
+    """For a patch that has to repeat an entire list."""
+
+    @property
+    def cluster(self) -> Ref:
+        return Ref(self.namespace, self.cluster_name)
+
+    @property
+    def upstream_service(self) -> Ref:
+        return Ref(self.namespace, f"{self.cluster_name}-{self.role}")
+
+    def owns(self, pod: PodView) -> bool:
+        return Ref(pod.namespace, pod.labels.get(POOLER_LABEL, "")) == self.ref

@@ -1,0 +1,28 @@
+"""Keep the failure of one source from ending the work on the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.common.progress import unexpected_error
+from drkit.common.text_format import shorten
+from drkit.common.watchdog import Watchdog
+
+T = TypeVar("T")
+
+
+def run_isolated(watchdog: Watchdog, work: Callable[[], T]) -> T:
+    """Do the work of one source. Whatever the source does, this returns or raises a short ``DrkitError``."""
+    try:
+        return watchdog.run(work)
+    except DrkitError as error:
+        error.replace_message(shorten(error.message, 8000))
+        raise
+    except (OSError, DeadlineExceeded) as error:
+        raise SourceFailed(shorten(str(error))) from error
+    except Exception as error:
+        defect = unexpected_error(error)
+        raise SourceFailed(shorten(defect.message), defect.hint, final=True) from error

@@ -1,0 +1,78 @@
+"""The sections ``command_sources`` and ``verify`` of ``drkit.yaml``."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Self
+
+from pydantic import Field, model_validator
+
+from drkit.common.values import Ref
+from drkit.config.sections import CLUSTER, Model, VaultNames
+
+
+class CustomCommands(Model):
+    """A command that writes a dump to stdout, and one that restores it from stdin."""
+
+    backup: list[str] = Field(min_length=1)
+    """The program and arguments that write the dump to stdout."""
+    restore: list[str] = Field(min_length=1)
+    """The program and arguments that load the dump from stdin."""
+
+
+class CommandSourceConfig(Model):
+    """A dump that is created by a command in a workload's pod."""
+
+    workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
+    """The Deployment, StatefulSet or DaemonSet, as ``NAMESPACE/NAME``."""
+    name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$")
+    """Distinguishes several dumps of one workload."""
+    container: str | None = None
+    """The container that runs the commands, if the pod has several."""
+    preset: str | None = None
+    """The name of built-in dump and restore commands, such as ``mariadb`` or ``sqlite``, instead of ``commands``."""
+    path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
+    """The SQLite file in the container."""
+    user: str | None = Field(default=None, pattern=r"^[^\x00\n]+$")
+    """The account on the database server, if it is not the administrator that the image creates."""
+    password_env: str | None = Field(default=None, pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")
+    """The container's variable that holds the password, if drkit does not find it."""
+    password_file: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
+    """The file in the container that holds the password."""
+    port: int | None = Field(default=None, ge=1, le=65535)
+    """The server's port, if drkit does not find it."""
+    commands: CustomCommands | None = None
+    optional: bool = False
+    """If the workload is deleted, report that as shrinkage instead of failing every backup."""
+    vaults: VaultNames = [CLUSTER]
+    """The vaults that each store a copy of the dump."""
+
+    @model_validator(mode="after")
+    def _require_preset_or_commands(self) -> Self:
+        if (self.preset is None) == (self.commands is None):
+            raise ValueError("expected either a preset or commands: {backup: […], restore: […]}")
+        if (self.preset == "sqlite") != (self.path is not None):
+            raise ValueError("expected preset: sqlite and the path of its file, or neither of them")
+        return self
+
+    @property
+    def namespace(self) -> str:
+        return Ref.parse(self.workload).namespace
+
+    @property
+    def source(self) -> str:
+        """The name in recovery points."""
+        return f"command/{self.workload}" + (f"/{self.name}" if self.name else "")
+
+
+class VerifyConfig(Model):
+    """Settings for ``drkit verify --deep``."""
+
+    bin_dirs: list[Path] = []
+    """Further directories to search for the servers and clients that load the dumps of ``command_sources``."""
+    skip_restore: list[str] = []
+    """Shell patterns for the sources whose restore you test yourself. They are only read, and ``status`` notes that."""
+
+    def skips_restore(self, source: str) -> bool:
+        return any(fnmatchcase(source, pattern) for pattern in self.skip_restore)

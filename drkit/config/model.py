@@ -1,0 +1,335 @@
+"""The root model of ``drkit.yaml``, the rules that span several sections, and the JSON schema."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from itertools import pairwise
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self, get_args
+
+from pydantic import BaseModel, Field, PrivateAttr, model_validator
+
+from drkit.common.values import Ref
+from drkit.config.command_section import CommandSourceConfig, VerifyConfig
+from drkit.config.copy_section import CopyConfig
+from drkit.config.failover_section import FailoverConfig
+from drkit.config.health_section import HealthUrl
+from drkit.config.image_section import ImagesConfig
+from drkit.config.job_sections import MetricsConfig, ScheduleConfig
+from drkit.config.kubernetes_section import STATE_CLAIM, Image, KubernetesConfig
+from drkit.config.patch_section import PATCH_TAGS, Patch, Patches, merge_patches
+from drkit.config.sections import (
+    CLUSTER,
+    DATABASES,
+    IN_CLUSTER,
+    LIVE_TARGET,
+    LOCAL_WATCHDOG,
+    NEW_CLUSTER,
+    WAL,
+    ClusterConfig,
+    Database,
+    DrillsConfig,
+    DsnDatabase,
+    EscrowConfig,
+    LiveTarget,
+    Model,
+    NotifyConfig,
+    PostgresqlConfig,
+    RetentionPolicy,
+    Secret,
+    Server,
+    ServerFilesConfig,
+    ShrinkageSettings,
+    Target,
+    VaultConfig,
+    VaultName,
+)
+from drkit.config.time_formats import Seconds
+from drkit.config.volume_section import VolumeSelector
+from drkit.config.web_section import WebConfig
+
+UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
+"""Parts of pydantic's error locations that are not keys in the file."""
+_COLLECTIONS = ("copies", "databases", "volumes", "patches", "health", "targets")
+
+
+class Config(Model):
+    """The contents of ``drkit.yaml``."""
+
+    cluster: ClusterConfig = ClusterConfig()
+    vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
+    """Borg repositories by name. ``cluster`` and ``databases`` are the defaults, and carry the backup schedules."""
+    copies: dict[VaultName, CopyConfig] = {}
+    """S3 buckets by name, ideally at another provider, that get locked copies of the newest backups."""
+    signing_key: Secret = Secret(file=Path("signing.key"))
+    """The key that signs recovery points. The first backup creates the file."""
+    trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
+    """Further public keys whose signatures are accepted, such as those from before a rotation."""
+    databases: list[Database] = []
+    """Databases outside the cluster, and options for CloudNativePG clusters, which are found automatically."""
+    volumes: list[VolumeSelector] = []
+    """The PersistentVolumeClaims whose files are backed up."""
+    volume_image: Image | None = None
+    """drkit's image, to read and fill volumes in Jobs. Default: ``kubernetes.image``, or else each node's own Borg."""
+    skip_volumes: list[str] = []
+    """Shell patterns for the claims (``NAMESPACE/NAME``) that need no backup. A rebuild may leave them empty."""
+    command_sources: list[CommandSourceConfig] = []
+    """Dumps of other databases, such as MariaDB or SQLite, that are created in their pods."""
+    images: ImagesConfig = ImagesConfig()
+    server_files: ServerFilesConfig = ServerFilesConfig()
+    fingerprints: Literal["rows", "content"] = "rows"
+    """What a restore compares for each table: the row count, or also a checksum of the content."""
+    shrinkage: ShrinkageSettings = ShrinkageSettings()
+    stall_timeout: Annotated[Seconds, Field(gt=0)] = 900.0
+    """How long one source may make no progress before it fails. A load gets this time again for each 100 MB."""
+    max_source_gb: Annotated[float, Field(gt=0)] = 2000.0
+    """The backup of a source fails once it has sent this many gigabytes, so that an endless one holds up no other."""
+    staging: Path | None = None
+    """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
+    postgresql: PostgresqlConfig = PostgresqlConfig()
+    verify: VerifyConfig = VerifyConfig()
+    patches: Patches = []
+    """Changes to objects and charts that ``drkit harden`` maintains and a restore reapplies."""
+    failover: FailoverConfig | None = None
+    health: list[HealthUrl] = []
+    """URLs that must respond after a restore and during drills."""
+    drills: DrillsConfig = DrillsConfig()
+    schedule: ScheduleConfig = ScheduleConfig()
+    kubernetes: KubernetesConfig | None = None
+    escrow: EscrowConfig = EscrowConfig()
+    notify: NotifyConfig = NotifyConfig()
+    metrics: MetricsConfig = MetricsConfig()
+    web: WebConfig = WebConfig()
+    targets: dict[str, Target] = {}
+    """Restore targets by name, for ``drkit restore --to NAME``. ``here``, the live cluster, is built in."""
+    _derived_vaults: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    @property
+    def all_patches(self) -> list[Patch]:
+        """The user's patches, followed by those for a fast failover."""
+        return merge_patches((*self.patches, *(self.failover.patches if self.failover else ())))
+
+    @property
+    def is_in_pod(self) -> bool:
+        """Whether this process runs inside the cluster."""
+        return self.cluster.kubeconfig == IN_CLUSTER
+
+    @property
+    def is_remote_control(self) -> bool:
+        """Whether the Helm chart runs the jobs and keeps their history, and this process is outside the cluster."""
+        return self.kubernetes is not None and not self.is_in_pod
+
+    @property
+    def volume_job_image(self) -> str | None:
+        """The image of the Jobs that read and fill volumes, if any."""
+        return self.volume_image or (self.kubernetes.image if self.kubernetes else None)
+
+    @property
+    def volume_job_namespace(self) -> str:
+        """The namespace of those Jobs. They mount directories of the nodes, which no other pod of drkit may do."""
+        return f"{(self.kubernetes or KubernetesConfig()).namespace}-volumes"
+
+    @property
+    def derived_vaults(self) -> Mapping[str, str]:
+        """The default vault for WAL, mapped to the configured vault whose credentials it uses."""
+        return self._derived_vaults
+
+    @property
+    def retention(self) -> Mapping[str, RetentionPolicy]:
+        """The retention policy of each vault."""
+        return {name: vault.keep for name, vault in self.vaults.items()}
+
+    @property
+    def wal_databases(self) -> list[Database]:
+        """The entries of ``databases`` whose WAL is archived: those with ``continuous: true``."""
+        return [entry for entry in self.databases if entry.continuous]
+
+    @property
+    def live_target(self) -> LiveTarget:
+        return LiveTarget(
+            servers=[host.model_copy(update={"address": host.address or host.name}) for host in self.cluster.servers],
+            agents=list(self.cluster.agents),
+            databases=[entry for entry in self.databases if isinstance(entry, DsnDatabase)],
+            has_cluster=self.cluster.is_configured,
+        )
+
+    @property
+    def all_targets(self) -> Mapping[str, Target]:
+        """The configured targets, and the built-in one unless one of them has its name."""
+        return {LIVE_TARGET: self.live_target, **self.targets}
+
+    @property
+    def rebuild_targets(self) -> list[str]:
+        """The targets that would not be lost with the cluster. If the runbooks name one of them, only that."""
+        live = {server.address or server.name for server in self.cluster.servers}
+        spare = [
+            name
+            for name, target in self.targets.items()
+            if not target.databases_only
+            and (
+                target.creates_servers
+                or live.isdisjoint(host.address for host in target.servers if isinstance(host, Server))
+            )
+        ]
+        return [NEW_CLUSTER] if NEW_CLUSTER in spare else spare
+
+    def skips_volume(self, claim: Ref) -> bool:
+        return self.is_own_claim(claim) or any(fnmatchcase(str(claim), pattern) for pattern in self.skip_volumes)
+
+    def is_own_claim(self, claim: Ref) -> bool:
+        """Return whether a claim holds the state directory of the chart's pods, which no restore needs."""
+        return self.kubernetes is not None and claim == Ref(self.kubernetes.namespace, STATE_CLAIM)
+
+    def stall_seconds(self, size: int) -> float:
+        """Return how long a server may work in silence on a source of ``size`` bytes, as it does to build an index."""
+        return self.stall_timeout * (1 + size / 100e6)
+
+    def with_wal_vault(self) -> Self:
+        """Add the vault ``wal`` if it is needed and not configured."""
+        parent = self.wal_databases[0].vaults[0] if self.wal_databases else ""
+        if WAL in self.vaults or parent not in self.vaults:
+            return self
+        url = default_wal_url(self.vaults[parent].url)
+        vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
+        copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
+        copy._derived_vaults = {WAL: parent}  # noqa: SLF001 - a new instance of this class
+        return copy
+
+    @property
+    def unused_vaults(self) -> frozenset[str]:
+        """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere."""
+        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes)
+        has_cluster = has_cluster or not all(isinstance(database, DsnDatabase) for database in self.databases)
+        if has_cluster or not self.databases or CLUSTER in self._referenced_vaults(DATABASES):
+            return frozenset()
+        return frozenset({CLUSTER})
+
+    @property
+    def unscheduled_vaults(self) -> tuple[str, ...]:
+        """The default vaults that are in use but have no backup schedule."""
+        used = {CLUSTER, DATABASES} - self.unused_vaults
+        return tuple(name for name, vault in self.vaults.items() if vault.schedule is None and name in used)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_empty_sections(cls, value: Any) -> Any:
+        """Accept a section whose entries are all commented out, which YAML reads as null."""
+        if not isinstance(value, dict):
+            return value
+        return {key: item for key, item in value.items() if item is not None or key not in _COLLECTIONS}
+
+    @model_validator(mode="after")
+    def _require_unique_names(self) -> Self:
+        names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
+        names += [entry.source for entry in self.command_sources]
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"expected each database name once; {', '.join(duplicates)} appears twice")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_copy_names(self) -> Self:
+        if taken := sorted(self.copies.keys() & {*self.vaults, WAL}):
+            raise ValueError(f"copies.{taken[0]}: expected a name that no vault has, since --from-vault takes both")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_rehearsal_target(self) -> Self:
+        target = self.schedule.rehearsal and self.schedule.rehearsal.to
+        if target and (target not in self.targets or not self.targets[target].supports_rehearsals):
+            raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_watchdog(self) -> Self:
+        if (self.is_in_pod or self.kubernetes) and self.drills.watchdog == LOCAL_WATCHDOG:
+            raise ValueError("drills.watchdog: expected a host; a local watchdog would stop with drkit's pod")
+        return self
+
+    @model_validator(mode="after")
+    def _validate_vault_references(self) -> Self:
+        """Reject undefined vaults, and unused ones, which would look like a second copy."""
+        referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
+        if self.wal_databases and WAL in referenced:
+            raise ValueError(f"expected no source that goes to vault {WAL}: it holds the WAL of continuous archiving")
+        if any(entry.vaults[0] not in self.vaults for entry in self.wal_databases):
+            raise ValueError("expected a vault for the dumps of each database with continuous: true")
+        if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
+            raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
+        for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
+            if name not in referenced and not (name == WAL and self.wal_databases):
+                raise ValueError(
+                    f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
+                )
+            if self.vaults[name].schedule is not None:
+                raise ValueError(
+                    f"expected no schedule at vault {name}: a source goes to all its vaults at once, on the schedule "
+                    "of vaults.cluster or vaults.databases"
+                )
+        return self
+
+    def vaults_for_group(self, group: str) -> tuple[str, ...]:
+        """Return the configured vaults that store the sources of ``group`` (``cluster`` or ``databases``)."""
+        return tuple(name for name in dict.fromkeys(self._referenced_vaults(group)) if name in self.vaults)
+
+    def _referenced_vaults(self, group: str) -> list[str]:
+        if group == CLUSTER:
+            lists = [entry.vaults for entry in self.volumes] + [entry.vaults for entry in self.command_sources]
+            return [*self.cluster.vaults, *(name for names in lists for name in names)]
+        # Discovered databases without an entry go to the default vault.
+        return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]
+
+
+def default_wal_url(dumps_url: str) -> str:
+    """Return the address of the WAL's repository: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
+    return f"{dumps_url.rstrip('/').removesuffix('-db')}-{WAL}"
+
+
+def config_schema() -> dict[str, Any]:
+    """Return the JSON schema of ``drkit.yaml`` for editors, including the short forms that validators expand."""
+    schema = Config.model_json_schema()
+    _add_descriptions(Config, schema, dict(schema["$defs"]))
+    for key in _COLLECTIONS:
+        schema["properties"][key]["type"] = [schema["properties"][key]["type"], "null"]
+    for definition in schema["$defs"].values():
+        if definition.get("required") == ["cron"]:
+            definition["type"] = ["object", "string"]
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "drkit.yaml"}
+
+
+def _add_descriptions(model: type[BaseModel], schema: dict[str, Any], pending: dict[str, Any]) -> None:
+    """Describe the keys in a model's schema, and in the ``pending`` definitions of the models below it."""
+    descriptions = field_descriptions(model)
+    for name, field in model.model_fields.items():
+        schema["properties"][field.alias or name]["description"] = descriptions[name]
+        for child in nested_models(field.annotation):
+            if definition := pending.pop(child.__name__, None):
+                _add_descriptions(child, definition, pending)
+
+
+def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
+    """Return the docstring of each field on one line. A section without one gets the summary of its model.
+
+    Pydantic's ``use_attribute_docstrings`` is not used, because it would slow down the start of every command.
+    """
+    descriptions = {}
+    for name, field in model.model_fields.items():
+        summaries = (str(child.__doc__).partition("\n")[0] for child in nested_models(field.annotation))
+        descriptions[name] = next(summaries, "")
+    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
+        for pair in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])):
+            match pair:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                    descriptions[name] = " ".join(text.split())
+    return descriptions
+
+
+def nested_models(annotation: Any) -> Iterator[type[BaseModel]]:
+    """Yield the models in a field's type, including those in unions, lists and mappings."""
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from nested_models(argument)

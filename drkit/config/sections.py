@@ -1,0 +1,479 @@
+"""Models of the sections of ``drkit.yaml``: cluster, vaults, sources, drills, notifications and targets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+from urllib.parse import urlsplit
+
+from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_validator, model_validator
+
+from drkit.common.values import Ref
+from drkit.config.provider_names import BUILT_IN_PROVIDERS, provider_validator
+from drkit.config.time_formats import Cron, DayHours, Seconds
+
+CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
+"""The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
+WAL = "wal"
+"""The vault of continuous archiving."""
+IN_CLUSTER = "in-cluster"
+"""The value of ``cluster.kubeconfig`` in a pod."""
+NEW_CLUSTER = "new-cluster"
+"""The target that ``drkit init`` writes and the runbooks name."""
+
+
+class Model(BaseModel):
+    """Base class of configuration models: immutable, and unknown keys are errors."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class Secret(Model):
+    """A reference to a secret: a file, an environment variable, or a command that prints it."""
+
+    file: Path | None = None
+    """A file that contains the secret. Trailing newlines are ignored."""
+    env: str | None = None
+    """The name of an environment variable that contains the secret."""
+    command: str | list[str] | None = None
+    """A command that prints the secret within 60 seconds. It runs without a shell."""
+
+    @model_validator(mode="after")
+    def _exactly_one(self) -> Self:
+        if sum(value is not None for value in (self.file, self.env, self.command)) != 1:
+            raise ValueError("expected exactly one of {file: PATH}, {env: NAME} or {command: COMMAND}")
+        return self
+
+
+class SshConfig(Model):
+    """SSH settings for a host. Unset values use OpenSSH's defaults."""
+
+    user: str | None = None
+    """The user to log in as. drkit needs root on the nodes."""
+    key: Path | None = None
+    """The private key. Default: ssh-agent, then the keys in ``~/.ssh``."""
+    known_hosts: Path | None = None
+    """The file with the trusted host keys. Default: ``~/.ssh/known_hosts``."""
+    port: int | None = Field(default=None, ge=1, le=65535)
+    """The SSH port. Default: 22."""
+    jump: str | None = None
+    """Jump hosts as ``USER@HOST:PORT``, separated by commas."""
+
+
+class VaultSsh(Model):
+    """SSH settings for a vault. User, host and port are part of its URL."""
+
+    key: Path | None = None
+    """The private key, ideally restricted to ``borg serve --append-only``. Default: OpenSSH's keys."""
+    prune_key: Path | None = None
+    """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
+    volume_key: Path | None = None
+    """A key that can only append to the volumes' repositories. Without it, their data passes through this machine."""
+    known_hosts: Path | None = None
+    """The file with the vault's host key. Default: ``~/.ssh/known_hosts``."""
+    jump: str | None = None
+    """Jump hosts as ``USER@HOST:PORT``, separated by commas."""
+
+
+class Server(Model):
+    """A host that runs or will run k3s."""
+
+    name: str
+    """The node's name in Kubernetes."""
+    address: str | None = None
+    """The host name or IP address for SSH."""
+
+
+VaultName = Annotated[str, Field(pattern=r"^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+VaultNames = Annotated[list[VaultName], Field(min_length=1)]
+"""The vaults that a source is stored in. Each gets an independent archive."""
+
+
+class ClusterConfig(Model):
+    """The cluster that is backed up."""
+
+    name: str = Field(default="cluster", min_length=1, max_length=63)
+    """Identifies the cluster in recovery points, and confirms destructive commands."""
+    kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
+    """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
+    ssh: SshConfig = SshConfig()
+    """The SSH login for all nodes."""
+    servers: list[Server] = []
+    """The control-plane nodes. Other nodes are discovered through the API."""
+    agents: list[Server] = []
+    """SSH addresses for workers whose Node reports only an address that this machine cannot reach."""
+    etcd: list[Server] = []
+    """The hosts of an external etcd, so that a restore can set up new ones. They may be nodes."""
+    token: Secret | None = None
+    """API token of the servers' Hetzner Cloud project. Read-only is enough."""
+    vaults: VaultNames = [CLUSTER]
+    """Vaults for the datastore, server files, manifests and topology."""
+    restored_by: str = ""
+    """The restore that built the cluster. ``drkit adopt`` sets it, and then leaves this section alone."""
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether drkit has access to a cluster, through its API or its servers."""
+        return self.kubeconfig is not None or bool(self.servers)
+
+
+class RetentionPolicy(Model):
+    """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""
+
+    hourly: int = Field(default=0, ge=0)
+    """The number of hours whose newest recovery point is kept."""
+    daily: int = Field(default=7, ge=0)
+    """The number of days whose newest recovery point is kept."""
+    weekly: int = Field(default=4, ge=0)
+    """The number of weeks whose newest recovery point is kept."""
+    monthly: int = Field(default=0, ge=0)
+    """The number of months whose newest recovery point is kept."""
+    yearly: int = Field(default=0, ge=0)
+    """The number of years whose newest recovery point is kept."""
+
+    @model_validator(mode="after")
+    def _require_rule(self) -> Self:
+        if not (self.hourly or self.daily or self.weekly or self.monthly or self.yearly):
+            raise ValueError("expected at least one rule that keeps something, such as {daily: 7, weekly: 4}")
+        return self
+
+
+class StorageBoxTokens(Model):
+    """Tokens of the Hetzner project that contains a vault's Storage Box."""
+
+    token: Secret | None = None
+    """Read-only, for ``status`` and ``check``. Without it, drkit tries ``cluster.token``."""
+    prune_token: Secret | None = None
+    """Read & Write, for a snapshot before each ``prune``. It can delete all backups: keep it off the backup machine."""
+
+
+class VaultConfig(Model):
+    """A Borg repository and how it is reached."""
+
+    url: str
+    """A directory, or ``ssh://USER@HOST:PORT/./PATH``."""
+    passphrase: Secret
+    """Decrypts the repository. Keep a copy elsewhere: no backup can be opened without it."""
+    key_file: Path | None = None
+    """Borg's key, for a repository created with ``--encryption keyfile…``."""
+    ssh: VaultSsh = VaultSsh()
+    storage_box: StorageBoxTokens = StorageBoxTokens()
+    remote_path: str | None = None
+    """The Borg program on the remote host, such as ``borg-1.4``."""
+    offsite: bool = False
+    """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
+    other_account: bool = False
+    """Tells ``drkit status`` that a Storage Box belongs to another Hetzner account than the servers."""
+    schedule: Cron | None = None
+    """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
+    keep: RetentionPolicy = RetentionPolicy()
+    read_every: Seconds = Field(default=30 * 86400.0, gt=0)
+    """``drkit verify`` reads the contents of every archive at least once in this time."""
+    compression: str = Field(default="zstd,1", pattern=r"^(none|lz4|zlib(,\d+)?|lzma(,\d+)?|(auto,)?zstd(,\d+)?)$")
+    """As in ``borg create --compression``."""
+    lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
+    """Seconds to wait for another process that uses the vault."""
+
+    @field_validator("url")
+    @classmethod
+    def _validate_url(cls, url: str) -> str:
+        if "://" not in url:
+            if not url or url.startswith("-") or "::" in url:
+                raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+            return url
+        parts = urlsplit(url)
+        try:
+            _ = parts.port
+        except ValueError:
+            raise ValueError("expected a port from 1 to 65535") from None
+        if parts.scheme != "ssh" or not parts.hostname or len(parts.path) <= 1 or "::" in parts.path:
+            raise ValueError("expected ssh://USER@HOST:PORT/./PATH or a local path")
+        if parts.password is not None:
+            raise ValueError("expected no password in the address; log in with a key (ssh: {key: PATH})")
+        if parts.hostname.startswith("-") or (parts.username or "").startswith("-"):
+            raise ValueError("expected a host and user name that do not begin with '-'")
+        return url
+
+    @property
+    def is_remote(self) -> bool:
+        return self.url.startswith("ssh://")
+
+
+class CnpgDatabase(Model):
+    """All databases of a CloudNativePG cluster, or the named ones."""
+
+    cnpg: str = Field(pattern=r"^[^/]+/[^/]+$")
+    """The Cluster, as ``NAMESPACE/NAME``."""
+    databases: list[str] | None = None
+    """The names of the databases to back up. Default: all."""
+    read_from: Literal["primary", "replica"] = "primary"
+    """The instance that dumps are read from."""
+    continuous: bool = False
+    """Also archive the WAL, for recovery to any second."""
+    vaults: VaultNames = [DATABASES]
+    """The vaults that each store a copy of the dumps."""
+
+    @property
+    def cluster(self) -> Ref:
+        return Ref.parse(self.cnpg)
+
+
+class DsnDatabase(Model):
+    """A PostgreSQL database reached by connection string."""
+
+    name: str = Field(min_length=1, max_length=200)
+    """Identifies the database in recovery points, as ``database/NAME``."""
+    dsn: Secret
+    """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
+    continuous: bool = False
+    """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
+    vaults: VaultNames = [DATABASES]
+    """The vaults that each store a copy of the dump. Not used in a restore target."""
+    restored_by: str = ""
+    """The restore that filled the database at this address. ``drkit adopt`` sets it."""
+
+
+def source_names(database: Database) -> tuple[str, ...]:
+    """Return the source names of a database entry, or their common prefix for an entire CloudNativePG cluster."""
+    if isinstance(database, DsnDatabase):
+        return (f"database/{database.name}",)
+    if database.databases is None:
+        return (f"database/{database.cnpg}",)
+    return tuple(f"database/{database.cnpg}/{name}" for name in database.databases)
+
+
+def source_matches(source: str, name: str) -> bool:
+    """Return whether ``source`` equals ``name`` or has it as a path prefix."""
+    return source == name or source.startswith(f"{name}/")
+
+
+def _database_tag(value: Any) -> str:
+    is_cnpg = "cnpg" in value if isinstance(value, dict) else isinstance(value, CnpgDatabase)
+    return "cnpg-database" if is_cnpg else "dsn-database"
+
+
+Database = Annotated[
+    Annotated[CnpgDatabase, Tag("cnpg-database")] | Annotated[DsnDatabase, Tag("dsn-database")],
+    Discriminator(_database_tag),
+]
+
+
+LOCAL_WATCHDOG = "local"
+"""The value of ``drills.watchdog`` that selects this machine."""
+
+
+class DrillsConfig(Model):
+    """Which drills are allowed, when, and through which provider."""
+
+    allow: list[str] = []
+    """Scenario names. A disposable cluster allows all scenarios."""
+    watchdog: str | None = None
+    """The host that reverts faults on nodes that are down and cannot run a timer. Reached with ``cluster.ssh``."""
+    hours: DayHours | None = None
+    """When drills may start."""
+    backup_limit: Seconds | None = None
+    """Maximum age of the newest verified recovery point. Default: 26 hours, unlimited on a disposable cluster."""
+    provider: Annotated[str, provider_validator("hetzner")] | None = None
+    """Controls server power and the load balancer: ``hetzner``, or a provider from another package."""
+    token: Secret | None = None
+    """Hetzner Cloud API token with write access."""
+    address: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9.:-]*$")
+    """The address for HTTP probes, bypassing DNS. Usually the load balancer's."""
+    database: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
+    """The PostgreSQL cluster (``namespace/name``) to drill. Default: each in turn."""
+    windows: dict[str, dict[Literal["pages", "writes", "reads", "api", "dns", "tcp"], Seconds]] = {}
+    """The longest allowed outages by scenario, such as ``worker-down: {pages: 60s}``. They override the baseline."""
+    cooldown: Seconds = 60.0
+    """The pause between two drills of a suite."""
+    k3s_binary: Path | None = None
+    """The binary that ``upgrade-k3s`` installs: a later patch release for the nodes' architecture."""
+
+    @model_validator(mode="after")
+    def _require_provider_token(self) -> Self:
+        if (self.provider == "hetzner") != (self.token is not None):
+            raise ValueError("expected provider: hetzner and its token, or neither of them")
+        return self
+
+
+class EscrowConfig(Model):
+    """The encrypted copy of all keys that ``drkit keys export`` writes."""
+
+    recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
+    """The age or SSH public keys whose owners can decrypt the bundle, as in ``age -r``."""
+
+
+class NotifyConfig(Model):
+    """Notification settings. The URLs are secrets, because most contain a token."""
+
+    urls: list[Secret] = []
+    """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
+    events: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
+    """The events to report: a failure, the recovery from a failure, and a missed run."""
+    remind: Seconds = 86400.0
+    """The interval between reminders of an ongoing failure."""
+    ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
+    """URLs of dead man's switches such as healthchecks.io, by job name or job kind."""
+
+
+class ServerFilesConfig(Model):
+    """The files that are backed up from the servers."""
+
+    extra: list[Annotated[str, Field(pattern=r"^/[^\x00]+$")]] = []
+    """Absolute paths to back up in addition to k3s's files. Directories are recursive."""
+
+
+class AlternativeConfig(Model):
+    """A fallback for a sold-out server type. An unset field keeps its original value."""
+
+    server_type: str | None = None
+    """The Hetzner server type to order instead."""
+    location: str | None = None
+    """The Hetzner location to order in instead."""
+
+    @model_validator(mode="after")
+    def _require_any_field(self) -> Self:
+        if self.server_type is None and self.location is None:
+            raise ValueError("expected a server_type, a location, or both")
+        return self
+
+
+class DnsName(Model):
+    """A DNS name of the cluster that a command updates."""
+
+    name: str = Field(min_length=1)
+    """The fully qualified name, such as ``www.example.org``."""
+    command: list[str] = Field(min_length=1)
+    """The program and arguments that update the records. drkit appends NAME TYPE VALUE…."""
+
+
+DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
+"""Without credentials: it becomes an argument of a program on the server."""
+
+
+class K3sInstallation(Model):
+    """How k3s is installed on a new server."""
+
+    installer: DownloadUrl | Path = Field(default="https://get.k3s.io", union_mode="left_to_right")
+    """k3s's ``install.sh``: a URL that the server downloads, or a file on this machine."""
+    mirror: DownloadUrl | None = None
+    """Replaces ``https://github.com/k3s-io/k3s/releases/download``."""
+    binary: Path | None = None
+    """A file on this machine that is uploaded instead of downloading k3s."""
+
+    @model_validator(mode="after")
+    def _validate_sources(self) -> Self:
+        if self.mirror and self.binary:
+            raise ValueError("expected either mirror or binary")
+        if isinstance(self.installer, Path) and ":/" in str(self.installer):
+            raise ValueError("installer: expected a file, or an http(s) URL without credentials")
+        return self
+
+
+class TailscaleSetup(Model):
+    """How new nodes join the tailnet, if the old ones had ``vpn-auth``."""
+
+    auth_key: Secret | None = None
+    """A reusable auth key, or the secret of an OAuth client. Default: the backed-up key."""
+    api_token: Secret | None = None
+    """An access token or OAuth secret that may read keys, so that ``--plan`` can ask whether an auth key works."""
+    installer: DownloadUrl | Path = Field(default="https://tailscale.com/install.sh", union_mode="left_to_right")
+    """A URL that the server downloads, or a file on this machine."""
+
+
+class Target(Model):
+    """The cluster or databases that a restore builds or fills."""
+
+    provider: Annotated[str, provider_validator(*BUILT_IN_PROVIDERS)] | None = None
+    """``hetzner`` creates servers; ``ssh`` uses existing ones. Other packages can add providers."""
+    token: Secret | None = None
+    """A Read & Write token of the Hetzner project."""
+    location: str | None = None
+    """The Hetzner location of the new servers, such as ``fsn1``. Default: that of the old servers."""
+    server_type: str | None = None
+    """The Hetzner type of the new servers. Default: that of the old servers."""
+    image: str | None = None
+    """The operating system image of the new servers. Default: that of the old servers."""
+    alternatives: list[AlternativeConfig] = []
+    """Tried in order if the server type is sold out. All must have the same CPU architecture."""
+    allow_other_architecture: bool = False
+    """Accepts servers with another CPU architecture than the backup's. Every image must exist for the new one."""
+    servers: list[str | Server] = []
+    """The control-plane nodes: names of servers to create, or existing hosts with their addresses."""
+    agents: list[str | Server] = []
+    """The worker nodes, in the same form as ``servers``."""
+    etcd: list[str | Server] = []
+    """The hosts for an external etcd, in the same form; a node's name puts a member there. Default: as backed up."""
+    load_balancer: str | None = None
+    """The name of the load balancer that gets the new servers as targets."""
+    network: str | None = None
+    """The name of the private network for the new servers."""
+    open_ports: list[Annotated[str, Field(pattern=r"^\d{1,5}(-\d{1,5})?/(tcp|udp)$")]] = []
+    """Further public ports, such as ``25/tcp``, in the firewall that drkit creates for servers that would have none."""
+    allow_no_firewall: bool = False
+    """Accepts public Hetzner servers without a firewall. Their API, kubelet and etcd ports are then public."""
+    dns: list[str | DnsName] = []
+    """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
+    no_traffic: bool = False
+    """Tells ``drkit status`` that there is no traffic to move: none is public, or the cluster opens a tunnel."""
+    ssh: SshConfig = SshConfig()
+    """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new servers."""
+    k3s: K3sInstallation = K3sInstallation()
+    tailscale: TailscaleSetup = TailscaleSetup()
+    datastore_endpoint: Secret | None = None
+    """In mode etcd, replaces the backed-up ``datastore-endpoint`` of an external PostgreSQL."""
+    databases: list[DsnDatabase] = []
+    """New or empty databases to restore into, matched to the backups by name."""
+
+    @property
+    def databases_only(self) -> bool:
+        """Whether the target can take nothing but databases: it lists no machine, and no provider creates one."""
+        if self.servers or self.agents or self.creates_servers:
+            return False
+        return bool(self.databases) or self.provider is None
+
+    @property
+    def supports_rehearsals(self) -> bool:
+        """Whether a rehearsal can leave servers or namespaces on this target."""
+        has_hosts = any(isinstance(server, Server) and server.address for server in self.servers)
+        return self.creates_servers or has_hosts
+
+    @property
+    def creates_servers(self) -> bool:
+        """Whether a restore creates the servers instead of using existing ones."""
+        return self.provider not in {None, "ssh"}
+
+
+LIVE_TARGET = "here"
+
+
+class LiveTarget(Target):
+    """The built-in target ``here``: the cluster and the databases that are backed up."""
+
+    has_cluster: bool
+
+    @property
+    def databases_only(self) -> bool:
+        return not self.has_cluster
+
+    @property
+    def supports_rehearsals(self) -> bool:
+        return self.has_cluster
+
+
+class PostgresqlConfig(Model):
+    """Additional places to find PostgreSQL's programs."""
+
+    bin_dirs: list[Path] = []
+    """Further directories to search for programs such as ``pg_dump``."""
+    scratch_image: str = Field(default="postgres:{major}", pattern=r"^[A-Za-z0-9]\S*$")
+    """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
+
+    def scratch_image_for(self, major: int) -> str:
+        return self.scratch_image.replace("{major}", str(major))
+
+
+class ShrinkageSettings(Model):
+    """Exceptions from the check for lost content."""
+
+    ignore: list[str] = []
+    """Shell patterns for what shrinks in normal operation: ``SOURCE``, ``SOURCE:TABLE`` or ``manifests:GROUP/KIND``."""

@@ -1,0 +1,66 @@
+"""Models of the section ``volumes``."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from drkit.config.sections import CLUSTER, Model, VaultNames
+from drkit.config.time_formats import Seconds
+
+_EXCLUDE = r"^/?[^/.\x00][^\x00]*$|^/?\.[^/.\x00][^\x00]*$"
+
+
+class VolumeHooks(Model):
+    """Shell commands that run in a pod that mounts the claim, for an application that needs a quiet moment."""
+
+    before: str = ""
+    """Runs before the files are read. If it fails, the volume is not backed up."""
+    after: str = ""
+    """Runs afterwards, even if ``before`` or the backup fails, or drkit is killed."""
+    container: str | None = None
+    """The container to run them in. Default: the first one that mounts the claim."""
+    timeout: Annotated[Seconds, Field(gt=0)] = 60.0
+    """How long each command may take."""
+
+
+def _require_relative_pattern(pattern: str) -> str:
+    if not re.fullmatch(_EXCLUDE, pattern):
+        raise ValueError(f"expected a pattern that starts with a name in the volume's root, such as cache: {pattern!r}")
+    return pattern
+
+
+_ExcludePattern = Annotated[
+    str, AfterValidator(_require_relative_pattern), Field(json_schema_extra={"pattern": _EXCLUDE})
+]
+
+
+class VolumeSelector(Model):
+    """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
+
+    claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
+    """One PersistentVolumeClaim, as ``NAMESPACE/NAME``."""
+    namespace: str | None = Field(default=None, min_length=1)
+    """Selects the claims of this namespace, instead of ``claim``."""
+    labels: dict[str, str] = {}
+    """Limits ``namespace`` to the claims that have all these labels."""
+    optional: bool = False
+    """If the claim is deleted, report that as shrinkage instead of failing every backup."""
+    exclude: list[_ExcludePattern] = []
+    """Shell patterns for the paths to leave out, from the volume's root: ``cache``, ``*/previews``, ``**/*.tmp``."""
+    hooks: VolumeHooks | None = None
+    vaults: VaultNames = [CLUSTER]
+    """The vaults that each store a copy of the files."""
+
+    @model_validator(mode="after")
+    def _require_claim_or_namespace(self) -> Self:
+        if (self.claim is None) == (self.namespace is None) or (self.claim is not None and self.labels):
+            raise ValueError("expected {claim: NAMESPACE/NAME}, or {namespace: NAME} with or without labels")
+        return self
+
+
+def volume_repositories_url(vault_url: str) -> str:
+    """Return the address of the directory beside a vault that has one repository for each volume."""
+    return f"{vault_url.rstrip('/')}-volumes"

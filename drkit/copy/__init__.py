@@ -1,0 +1,1 @@
+"""Copying the newest backups to locked S3 buckets. ``drkit.vault.copies`` defines the format."""

@@ -1,0 +1,234 @@
+"""Faults that are injected through the Kubernetes API.
+
+- ``cordon``: mark a node unschedulable. An annotation identifies the drill's cordon, so the revert leaves other cordons
+  in place. The revert timer runs on a server, where the API is local.
+- ``drain``: also evict the node's pods as far as disruption budgets allow, like ``kubectl drain --ignore-daemonsets
+  --delete-emptydir-data``. Pods without a controller are refused. drkit's own pod stays, to revert the fault.
+- ``delete-pod``: delete a pod. No revert is needed, because its controller replaces it.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import urlencode
+
+from drkit.cluster.kube.api import Object
+from drkit.cluster.views.nodes import NodeView
+from drkit.cluster.views.pods import PodView
+from drkit.common import process
+from drkit.common.errors import FaultFailed, KubeRefused, PreflightFailed
+from drkit.common.text_format import join_truncated
+from drkit.common.values import Ref
+from drkit.common.waiting import poll
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.base import FaultAssessment, FaultContext
+from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.resolved_scenario import Injection
+
+ANNOTATION: Final = "drkit.dev/drill"
+"""Holds the name of the injection that cordoned the node."""
+_UNCORDON = """
+k() {{ k3s kubectl --request-timeout=10s "$@"; }}
+annotation='jsonpath={{.metadata.annotations.drkit\\.dev/drill}}'
+owner=$(k get node {node} --ignore-not-found --output="$annotation") || return 1
+if [ "$owner" = {name} ]; then k patch node {node} --type=merge --patch='{patch}' >/dev/null || return 1; fi
+"""
+UNCORDON_PATCH: Final[Object] = {"metadata": {"annotations": {ANNOTATION: None}}, "spec": {"unschedulable": None}}
+_DRAIN_SECONDS = 120.0
+"""How long to retry evictions that a disruption budget blocks."""
+_RETRY_SECONDS = 1.0
+_MAX_LISTED = 3
+_MIN_GRACE_SECONDS = 1
+"""With 0, the API removes the pod before its processes exit.
+
+A replacement could then start on the same disk, or CloudNativePG could promote a replica while the old primary still
+writes. Its documentation ("Failure modes") forbids that in tests. The kubelet grants two seconds in either case.
+"""
+
+
+class Cordon:
+    """Cordons a node through the API.
+
+    Raises:
+        PreflightFailed: the context has no API access, or no server for the revert timer.
+    """
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        self.api = context.api()
+        self.target = injection.target
+        self._name = context.name(number)
+        self._path = NodeView.resource.object_path("", injection.target)
+        others = [server for server in context.servers if server != injection.target]
+        if not (others or context.servers):
+            raise PreflightFailed("no server available to run the revert timer", "see cluster.servers in drkit.yaml")
+        self.timer = RevertTimer(context.node((others or list(context.servers))[0]), self._name)
+
+    def prepare(self) -> FaultAssessment:
+        if problem := revert_timer.unmet_requirements(self.timer.node, ["k3s"]):
+            return FaultAssessment(f"{self.timer.node.name} cannot run the revert timer: {problem}", (self.target,))
+        if self.read_node() is None:
+            return FaultAssessment(f"there is no node {self.target}", (self.target,))
+        return FaultAssessment(affected_nodes=(self.target,))
+
+    def arm(self, seconds: float) -> str:
+        body = _UNCORDON.format(node=self.target, name=self._name, patch=json.dumps(UNCORDON_PATCH))
+        return self.timer.arm(body, "the node is schedulable again", seconds)
+
+    def inject(self) -> str:
+        # Marks the fault as started, and fails unless the revert is armed.
+        self.timer.run_guarded("")
+        return f"{self.target} is {'cordoned' if self._cordon() else 'already cordoned'}"
+
+    def confirm(self) -> str:
+        node = self.read_node()
+        return f"{self.target} is unschedulable" if node and node.cordoned else ""
+
+    def revert(self) -> str:
+        node = self.read_node()
+        if node is not None and node.annotations.get(ANNOTATION) == self._name:
+            # Patch directly, because the server with the revert timer may be down.
+            self.api.patch(self._path, UNCORDON_PATCH)
+        return self.timer.fire()
+
+    def read_node(self) -> NodeView | None:
+        return NodeView.read(self.api, Ref("", self.target))
+
+    def _cordon(self) -> bool:
+        """Cordon and annotate the node atomically. Return False if it has an unrelated cordon."""
+        while True:
+            node = self.read_node()
+            if node is None:
+                raise FaultFailed(f"there is no node {self.target}")
+            if node.cordoned:
+                return node.annotations.get(ANNOTATION) == self._name
+            patch = {
+                "metadata": {"annotations": {ANNOTATION: self._name}, "resourceVersion": node.resource_version},
+                "spec": {"unschedulable": True},
+            }
+            try:
+                self.api.patch(self._path, patch)
+            except KubeRefused as error:
+                if error.status != HTTPStatus.CONFLICT:
+                    raise
+            else:
+                return True
+
+
+class Drain(Cordon):
+    """Cordons a node and evicts its pods."""
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._evicted: set[str] = set()
+        self._own_pod = context.pod
+
+    def prepare(self) -> FaultAssessment:
+        assessment = super().prepare()
+        if assessment.obstacle:
+            return assessment
+        pods = self._evictable_pods()
+        unmanaged = [str(pod.ref) for pod in pods if not pod.owners]
+        if not unmanaged:
+            return assessment
+        names = join_truncated(unmanaged, _MAX_LISTED)
+        return replace(assessment, obstacle=f"{names} has no controller and would not be recreated")
+
+    def inject(self) -> str:
+        """Cordon the node, then evict pods until none is left or the time is up."""
+        message = super().inject()
+        blocked = poll(
+            self._evict,
+            until=lambda blocked: not (blocked and self.timer.is_armed()),
+            seconds=_DRAIN_SECONDS,
+            interval=_RETRY_SECONDS,
+        )
+        message = f"{message}; {len(self._evicted)} pods evicted"
+        return f"{message}; disruption budgets protect {', '.join(blocked)}" if blocked else message
+
+    def confirm(self) -> str:
+        """Confirm that the node is cordoned and evicted pods are deleted or terminating."""
+        cordoned = super().confirm()
+        if not cordoned or not self._evicted:
+            return ""
+        running = {pod.uid for pod in self._evictable_pods() if not pod.terminating}
+        removed = len(self._evicted - running)
+        return f"{cordoned}, and {removed} pods have left it" if removed else ""
+
+    def _evictable_pods(self) -> list[PodView]:
+        path = f"{PodView.resource.path}?{urlencode({'fieldSelector': f'spec.nodeName={self.target}'})}"
+        pods = map(PodView.of, self.api.get(path).get("items") or ())
+        return [pod for pod in pods if pod.node == self.target and pod.is_evictable and pod.name != self._own_pod]
+
+    def _evict(self) -> list[str]:
+        """Request all evictions and return the pods that a disruption budget protects."""
+        process.check_interrupt()
+        blocked = []
+        for pod in self._evictable_pods():
+            if pod.terminating:
+                continue
+            try:
+                self.api.evict(PodView.resource.object_path(*pod.ref), uid=pod.uid)
+            except KubeRefused as error:
+                if error.status != HTTPStatus.TOO_MANY_REQUESTS:
+                    raise
+                blocked.append(str(pod.ref))
+            else:
+                self._evicted.add(pod.uid)
+        return blocked
+
+
+class DeletePod:
+    """Deletes the pod given as ``namespace/pod``.
+
+    Options: ``grace``, the grace period in seconds (at least 1). None uses the pod's own.
+
+    Raises:
+        PreflightFailed: the context has no API access, or the target is malformed.
+    """
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:  # noqa: ARG002 - the signature of all faults
+        self._api = context.api()
+        self._target = Ref.parse(injection.target)
+        try:
+            self._path = PodView.resource.object_path(*self._target)
+        except ValueError as error:
+            raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
+        grace = injection.options.get("grace")
+        self._grace = None if grace is None else max(_MIN_GRACE_SECONDS, int(grace))
+        self._uid = ""
+
+    def prepare(self) -> FaultAssessment:
+        pod = PodView.read(self._api, self._target)
+        if pod is None:
+            return FaultAssessment(f"there is no pod {self._target}")
+        self._uid = pod.uid
+        affected_nodes = (pod.node,) if pod.node else ()
+        if not pod.owners:
+            return FaultAssessment(f"{self._target} has no controller and would not be recreated", affected_nodes)
+        return FaultAssessment(affected_nodes=affected_nodes)
+
+    def arm(self, seconds: float) -> str:  # noqa: ARG002 - nothing to revert
+        if not self._uid and (obstacle := self.prepare().obstacle):
+            raise PreflightFailed(obstacle)
+        return "nothing to revert: the pod's controller replaces it"
+
+    def inject(self) -> str:
+        if not self._uid:
+            raise FaultFailed(f"{self._target} is not armed", "arm the fault first")
+        existed = self._api.delete(self._path, uid=self._uid, grace=self._grace)
+        return f"requested deletion of {self._target}" if existed else f"{self._target} was already deleted"
+
+    def confirm(self) -> str:
+        """Confirm that the pod was deleted or replaced."""
+        if not self._uid:
+            return ""
+        pod = PodView.read(self._api, self._target)
+        if pod is None:
+            return f"{self._target} was deleted"
+        return f"{self._target} was replaced ({pod.uid})" if pod.uid != self._uid else ""
+
+    def revert(self) -> str:
+        return "nothing to revert"

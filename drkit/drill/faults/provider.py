@@ -1,0 +1,67 @@
+"""Faults that the provider injects.
+
+- ``power-off``: cut a server's power. The revert powers it on again.
+- ``detach``: remove a running node from the load balancer's targets.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from drkit.drill.faults.base import FaultContext, ProviderFault
+from drkit.drill.resolved_scenario import Injection
+from drkit.providers.power_control import ProviderRevert
+
+
+class PowerOff(ProviderFault):
+    """Powers off a server through the provider."""
+
+    kind: ClassVar[str] = "power-off"
+    powers_off: ClassVar[bool] = True
+
+    def find_obstacle(self) -> str:
+        return super().find_obstacle() or (f"{self.target} is already off" if self.power.is_off(self.target) else "")
+
+    def plan_revert(self) -> ProviderRevert:
+        return ProviderRevert(self.target)
+
+    def apply(self, original: ProviderRevert) -> str:
+        self.power.power_off(original.server)
+        return f"{self.power.name} powered off {original.server}"
+
+    def confirm(self) -> str:
+        return f"{self.target} is off" if self.power.is_off(self.target) else ""
+
+
+class Detach(ProviderFault):
+    """Removes a load balancer target. A node that is targeted by label selector cannot be removed."""
+
+    kind: ClassVar[str] = "detach"
+    powers_off: ClassVar[bool] = False
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._detached: ProviderRevert | None = None
+
+    def find_obstacle(self) -> str:
+        if reason := super().find_obstacle():
+            return reason
+        return "" if self.power.attachments(self.target) else f"{self.target} is not a direct target of a load balancer"
+
+    def plan_revert(self) -> ProviderRevert:
+        return ProviderRevert(self.target, self.power.attachments(self.target))
+
+    def apply(self, original: ProviderRevert) -> str:
+        self._detached = original
+        for attachment in original.attachments:
+            self.power.detach(attachment)
+        balancers = ", ".join(attachment.balancer for attachment in original.attachments)
+        return f"{self.power.name} removed {self.target} from {balancers}"
+
+    def confirm(self) -> str:
+        """Confirm that no load balancer lists or health-checks the node."""
+        if self._detached is None or not self._detached.attachments:
+            return ""
+        if self.power.attachments(self.target) or self.power.target_health({self.target}):
+            return ""
+        return f"no load balancer has {self.target} as its target"

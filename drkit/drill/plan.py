@@ -1,0 +1,208 @@
+"""Resolve a scenario against the current state of the cluster, and run its safety checks. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from drkit.cluster.declared_patches import check_patches
+from drkit.cluster.lease import HeldLease
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, NodeUnreachable, PreflightFailed
+from drkit.common.findings import Finding, Severity
+from drkit.common.process import DeadlineExceeded
+from drkit.common.values import Ref
+from drkit.drill import history
+from drkit.drill.baseline import GoalPolicy, with_windows
+from drkit.drill.choose_targets import resolve_scenario
+from drkit.drill.cluster_health import HealthBaseline
+from drkit.drill.faults.base import Fault, FaultAssessment, FaultContext
+from drkit.drill.inject_faults import create_fault
+from drkit.drill.measurement import unreachable_services
+from drkit.drill.preconditions import (
+    affected_hosts,
+    collect_preconditions,
+    find_local_node,
+    find_mismatched_servers,
+    find_missing_redundancy,
+    replication_problems,
+    unfinished_restores,
+)
+from drkit.drill.refusals import DELETE_POD, NO_WATCHDOG, NotApplicable, Preconditions, find_refusals, is_forced
+from drkit.drill.request_paths import trace_request_paths
+from drkit.drill.resolved_scenario import CONTROL_PROBE, PATCHES_KEPT, Drill, RequestPath
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
+from drkit.drill.target_cluster import DrillCluster
+from drkit.sources.kinds import backed_up_names
+from drkit.steps.target_lock import running_restores
+from drkit.vault.borg import open_vaults
+from drkit.vault.points.catalog import read_catalog
+from drkit.vault.points.signing import load_verifier
+
+_SSH_SECONDS = 30.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class DrillPlan:
+    """A drill that is ready to run, unless it is refused.
+
+    Attributes:
+        run: the drill's id.
+        faults: in the order of the drill's injections, like ``assessments``.
+        baseline: the cluster's health at planning time.
+        breaks_own_node: whether a fault affects the node that drkit runs on.
+        applied_patches: the numbers of the patches that must survive the drill.
+    """
+
+    run: str
+    drill: Drill
+    snapshot: ClusterSnapshot
+    faults: tuple[Fault, ...]
+    assessments: tuple[FaultAssessment, ...]
+    baseline: HealthBaseline
+    refusals: tuple[Finding, ...]
+    applied_patches: frozenset[int]
+    paths: Mapping[str, RequestPath]
+    breaks_own_node: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class DrillTask:
+    """A scenario to run. ``database`` is the PostgreSQL cluster for it, and ``forced`` the refusals to override."""
+
+    name: str
+    scenario: Scenario
+    database: str
+    goals: GoalPolicy
+    forced: Collection[str]
+    may_move: bool = False
+    """Whether a pod on another node takes the drill over if it would break this node."""
+
+
+def plan_drill(cluster: DrillCluster, task: DrillTask, lease: HeldLease | None = None) -> DrillPlan:
+    """Return the plan for a scenario. ``lease`` is the cluster's lease, if this process holds it.
+
+    Raises:
+        PreflightFailed: the cluster is missing something that the scenario needs.
+        SourceFailed: the API or a node does not respond.
+    """
+    clock = SystemClock()
+    snapshot = _take_snapshot(cluster, task.database)
+    baseline = HealthBaseline(cluster.fail_fast_api, clock, cluster.target_health)
+    problems = baseline.capture(snapshot)
+    run = history.reserve_run_name(task.name, clock) if lease else history.run_name(task.name, clock.now())
+    try:
+        resolved = resolve_scenario(task.name, task.scenario, snapshot)
+        drill = resolved.replace(probes=(*resolved.probes, CONTROL_PROBE), database=task.database)
+        faults = _create_faults(cluster, snapshot, drill, run, task.forced)
+    except PreflightFailed as error:
+        if problems:  # the target may be missing only because it is down
+            raise
+        raise NotApplicable(error.message, error.hint) from error
+    assessments = tuple(fault.prepare() for fault in faults)
+    paths, warnings = trace_paths(cluster, snapshot, drill)
+    facts = _read_preconditions(cluster, snapshot, drill, assessments, problems, lease)
+    facts = replace(facts, not_redundant=find_missing_redundancy(snapshot, paths.values()))
+    patches = check_patches(cluster.kube, cluster.config.all_patches) if PATCHES_KEPT in drill.invariants else ()
+    return DrillPlan(
+        run=run,
+        drill=with_windows(drill, paths, cluster.config, task.goals),
+        paths=paths,
+        snapshot=snapshot,
+        faults=faults,
+        assessments=assessments,
+        baseline=baseline,
+        refusals=(*find_refusals(drill, facts), *warnings),
+        applied_patches=frozenset(patch.number for patch in patches if patch.in_effect),
+        breaks_own_node=any(
+            facts.local_node in assessment.affected_nodes and injection.fault != DELETE_POD
+            for injection, assessment in zip(drill.injections, assessments, strict=True)
+        ),
+    )
+
+
+def trace_paths(
+    cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill
+) -> tuple[dict[str, RequestPath], list[Finding]]:
+    """Return the path of each probe, or else a warning."""
+    try:
+        return trace_request_paths(cluster.kube, snapshot, drill), []
+    except DrkitError as error:
+        message = f"outages may stay unexplained: cannot trace the requests of the probes: {error.message}"
+        return {}, [Finding(code="untraced", message=message, severity=Severity.WARNING)]
+
+
+def _take_snapshot(cluster: DrillCluster, database: str) -> ClusterSnapshot:
+    config = cluster.config
+    snapshot = ClusterSnapshot(
+        health=tuple(check.url for check in config.health if not check.is_tcp),
+        tcp_health=tuple(check for check in config.health if check.is_tcp),
+        # Over SSH, the kubeconfig points to the server's 127.0.0.1, which probes cannot use.
+        kubeconfig_server="" if config.cluster.kubeconfig == "ssh" else cluster.access.server,
+        external_etcd=tuple(map(_describe_member, cluster.etcd_hosts.values())),
+        only_database=Ref.parse(database) if database else None,
+    ).read(cluster.kube, SNAPSHOT_VIEWS)
+    return snapshot.with_balancer(cluster.target_health()) if cluster.target_health else snapshot
+
+
+def _describe_member(host: Node) -> NodeView:
+    """Return the host of an external etcd as a node that is ready while its service is."""
+    try:
+        is_active = host.run(["systemctl", "is-active", "--quiet", "etcd"], deadline=_SSH_SECONDS).status == 0
+    except (NodeUnreachable, DeadlineExceeded):
+        is_active = False
+    ready = {"type": "Ready", "status": str(is_active)}
+    return NodeView.of({"metadata": {"name": host.name}, "status": {"conditions": [ready]}})
+
+
+def _create_faults(
+    cluster: DrillCluster, snapshot: ClusterSnapshot, drill: Drill, run: str, forced: Collection[str]
+) -> tuple[Fault, ...]:
+    affected = affected_hosts(drill, cluster.config.drills.watchdog, snapshot.nodes)
+    context = FaultContext(
+        run=run,
+        cluster=cluster.name,
+        nodes=cluster.hosts,
+        servers=cluster.servers,
+        kube=cluster.kube,
+        power=cluster.power,
+        watchdog=cluster.watchdog and cluster.watchdog.avoiding(affected),
+        allow_unwatched=is_forced(NO_WATCHDOG, forced),
+        k3s_binary=cluster.config.drills.k3s_binary,
+        pod=cluster.own_pod,
+    )
+    return tuple(create_fault(injection, context, number) for number, injection in enumerate(drill.injections))
+
+
+def _read_preconditions(
+    cluster: DrillCluster,
+    snapshot: ClusterSnapshot,
+    drill: Drill,
+    assessments: tuple[FaultAssessment, ...],
+    problems: Sequence[Finding],
+    lease: HeldLease | None,
+) -> Preconditions:
+    config = cluster.config
+    general = collect_preconditions(
+        snapshot,
+        config.drills,
+        SystemClock().now(),
+        disposable=cluster.disposable,
+        api=cluster.fail_fast_api,
+        read_catalog=lambda: read_catalog(cluster.name, open_vaults(config), load_verifier(config)),
+        configured_sources=backed_up_names(config),
+        holder=lease.identity if lease else "",
+    )
+    return replace(
+        general,
+        assessments=assessments,
+        problems=(*problems, *replication_problems(cluster.kube, snapshot)),
+        nodes=tuple(cluster.nodes),
+        restores=(*running_restores(config.targets), *unfinished_restores(snapshot)),
+        local_node=find_local_node(cluster.nodes, snapshot.pods, cluster.own_pod),
+        mismatched_servers=find_mismatched_servers(cluster.power, drill, assessments, snapshot.nodes),
+        unreachable=unreachable_services(cluster.kube, snapshot, drill.probes, *cluster.tunnel_nodes(assessments)),
+    )

@@ -1,0 +1,1 @@
+"""What a kind of source implements, and all that the engines know about it."""

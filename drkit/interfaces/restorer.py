@@ -1,0 +1,111 @@
+"""``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, ClassVar, Protocol
+
+from drkit.common.progress import Task
+from drkit.common.values import Value
+from drkit.interfaces.extraction import ExtractCall
+from drkit.steps.base import RestoreContext
+from drkit.steps.plan_draft import PlanDraft
+from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
+from drkit.vault.base import Vault
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
+from drkit.vault.points.model import Point
+from drkit.vault.points.selection import SelectedSource
+
+# ruff: noqa: ARG002 - a default answer ignores its arguments
+
+Contents = Mapping[str, set[str]]
+"""The names of the objects or files in each selected namespace or directory."""
+
+
+class DescriptorReader(Protocol):
+    """Access to all recovery points."""
+
+    catalog: Catalog
+    vaults: Mapping[str, Vault]
+    warnings: list[str]
+
+    def descriptor(self, point: Point) -> Descriptor: ...
+
+
+class RestoredTable(Value):
+    """The result of ``drkit restore-table``."""
+
+    point: str
+    source: str
+    database: str
+    table: str
+    rows: int
+
+
+class Restorer:
+    """The part of a ``SourceKind`` that restores. It is a class of its own so that a backup need not import it."""
+
+    rebuilds: ClassVar[RestoreMode | None] = None
+    """The mode that rebuilds a cluster from this kind."""
+    describes_cluster: ClassVar[bool] = False
+    """A rebuild takes this kind from the recovery point that it rebuilds from, because they must agree."""
+    needs_rebuild: ClassVar[bool] = False
+    """This kind cannot be restored into a running cluster."""
+    needs_kinds: ClassVar[tuple[str, ...]] = ()
+    """The kinds that this one cannot be restored without, even if they were not requested."""
+    unpacks: ClassVar[bool] = False
+    """``extract`` always writes a directory."""
+    restores_beside: ClassVar[bool] = False
+    """The steps of this kind follow ``RestoreRequest.new_name``."""
+
+    def plan(self, draft: PlanDraft) -> None:
+        """Add the steps for this kind. A rebuild asks every kind, and any other restore the requested ones."""
+
+    def complete_partial(self, draft: PlanDraft) -> None:
+        """Add steps to a restore into a running cluster. Every kind is asked, after the requested ones have planned."""
+
+    def source_selector(self, selector: str) -> str:
+        """Return what selects the source, for a value of ``--only`` that may select items inside it."""
+        return selector
+
+    def has_paths(self, selector: str) -> bool:
+        """Return whether a value of ``--only`` names one source from which ``--path`` can select files."""
+        return False
+
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        """Return the contents of what the request selects in a backup, or raise ``NoSuchPoint`` if it is missing."""
+        return {}
+
+    def node_of(self, source: SourceEntry) -> str:
+        """Return the node that a source is the backup of, if any. A server that is backed up is in production."""
+        return ""
+
+    def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
+        """Return a copy of a partial source, with what older recovery points can add to it."""
+        return entry
+
+    def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:
+        """Return what a source records about the old cluster's machines and their provider."""
+        return {}
+
+    def extract(self, extraction: ExtractCall) -> None:
+        """Write a source to this machine."""
+        extraction.write_archive()
+
+
+class TableRestorer(Restorer, ABC):
+    """The restorer of a kind from which single tables can be restored."""
+
+    @abstractmethod
+    def check_table_names(self, table: TableRequest) -> None:
+        """Raise ``UsageError`` for a name that is malformed, before a long recovery starts."""
+
+    @abstractmethod
+    def require_table(self, entry: SourceEntry, table: TableRequest) -> None:
+        """Raise ``PreflightFailed`` unless the backup has the table."""
+
+    @abstractmethod
+    def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
+        """Restore a table beside the live one: in the target or, without one, where it was backed up."""

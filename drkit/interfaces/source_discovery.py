@@ -1,0 +1,60 @@
+"""What all kinds share while they look for their sources: one API client, and one connection to each node."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from drkit.cluster.kube.api import KubeClient
+from drkit.cluster.nodes.base import Node
+from drkit.common.errors import ConfigurationError, SourceFailed
+from drkit.common.retries import (
+    RESTART_SECONDS,
+    outage,
+    retry,
+    while_unreachable,
+)
+from drkit.config.model import Config
+
+
+@dataclass(frozen=True)
+class DiscoveryCall:
+    """The configuration and the live cluster, if there is one."""
+
+    config: Config
+    api: KubeClient | None = None
+    nodes: tuple[Node, ...] = ()
+    servers: tuple[Node, ...] = ()
+    """The nodes of the control plane."""
+    etcd_hosts: tuple[Node, ...] = ()
+
+    def require_api(self, feature: str) -> KubeClient:
+        """Return the API client, or raise a ``ConfigurationError`` that names the feature."""
+        if self.api is None:
+            raise ConfigurationError(
+                f"{feature} needs the cluster's API, but cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}"
+            )
+        return self.api
+
+
+def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryCall:
+    """Connect to the configured cluster, and list its nodes. ``wait_for_api`` bridges a restart of the API server."""
+    cluster = config.cluster
+    if not cluster.is_configured:
+        return DiscoveryCall(config)
+    from drkit.cluster.kube.connect import connect_cluster  # noqa: PLC0415 - slow to import
+    from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
+
+    api = connect_cluster(cluster)
+    if api is not None and wait_for_api and outage(RESTART_SECONDS).seconds:
+        with suppress(SourceFailed):  # each source that needs the API reports that
+            retry(partial(api.get, "/version"), while_unreachable(RESTART_SECONDS))
+
+    machines = inventory.cluster_machines(cluster, api)
+    nodes = tuple(inventory.connect_machine(cluster, machine) for machine in machines)
+    servers = tuple(node for node, machine in zip(nodes, machines, strict=True) if machine.is_server)
+    by_name = {node.name: node for node in nodes}
+    hosts = inventory.etcd_machines(cluster)
+    etcd_hosts = tuple(by_name.get(host.name) or inventory.connect_machine(cluster, host) for host in hosts)
+    return DiscoveryCall(config, api, nodes, servers, etcd_hosts)

@@ -1,0 +1,353 @@
+"""The ``hetzner`` provider, and the read-only preflight checks that ``drkit check`` also runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from drkit.cluster.kube import fields
+from drkit.common.errors import PreflightFailed
+from drkit.common.progress import Reporter
+from drkit.providers import naming
+from drkit.providers.base import (
+    SSH_PORT,
+    DesiredResources,
+    DnsChange,
+    DnsRecordSet,
+    OldServerStatus,
+    ProviderVolume,
+    ProvisionedLoadBalancer,
+    ProvisionedServer,
+    ResourceResult,
+    TargetHealth,
+)
+from drkit.providers.hetzner import (
+    cloud_volumes,
+    destroy,
+    dns_records,
+    firewall_rules,
+    load_balancer,
+    old_servers,
+    server_types,
+    servers,
+)
+from drkit.providers.hetzner.cloud_api import (
+    HetznerApi,
+    ResourceClient,
+    find_by_id,
+    find_by_name,
+    kind_name,
+    labels_of,
+    parsing_responses,
+    require_resource,
+)
+from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
+from drkit.providers.hetzner.shared_resources import current_network, ensure_shared_resources, group_name
+
+if TYPE_CHECKING:
+    from hcloud.firewalls import FirewallRule
+    from hcloud.servers import BoundServer
+
+
+class HetznerProvider:
+    """A ``Provider`` for a Hetzner Cloud project.
+
+    Args:
+        token: an API token with read and write permission.
+        timeout: seconds to wait for an action, a busy API or a sold-out server type.
+        pause: seconds between polls. The API allows one request per second on average.
+    """
+
+    name = "hetzner"
+
+    def __init__(
+        self, token: str, endpoint: str, reporter: Reporter, *, timeout: float = 900.0, pause: float = 1.0
+    ) -> None:
+        self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
+        self._lookups = servers.SharedLookups()
+        self._unkeyed: dict[str, BoundServer] = {}
+        """The servers that were just created, until they have their own host keys. That saves two requests each."""
+
+    def check(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Run the preflight checks. Project limits are not checked, because the API does not expose them."""
+        with parsing_responses():
+            problems = list(self._find_conflicts(desired))
+            if problems:
+                raise PreflightFailed(
+                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see clusters in drkit.yaml"
+                )
+            return (*self.warnings(desired), *self._notes(desired))
+
+    def warnings(self, desired: DesiredResources) -> tuple[str, ...]:
+        """Return the part of ``check`` that does not depend on the old servers; see ``preflight_warnings``."""
+        with parsing_responses():
+            return preflight_warnings(self._api, desired)
+
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
+        with parsing_responses():
+            self._lookups = servers.SharedLookups()
+            load_balancer.exclude_new_servers(self._api, desired)
+            old_servers.release_addresses(self._api, desired)
+            old_servers.detach_volumes(self._api, desired)
+            return tuple(ensure_shared_resources(self._api, desired))
+
+    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+        with parsing_responses():
+            old_servers.free_name(self._api, desired, name)
+            server = self._unkeyed[name] = servers.ensure_server(self._api, self._lookups, desired, name)
+            return servers.describe_server(server, desired.server(name).node_name)
+
+    def admit_new_servers(self, desired: DesiredResources) -> list[str]:
+        """Give firewall rules the new servers' addresses, and return the names of the firewalls that have changed."""
+        with parsing_responses():
+            return firewall_rules.admit_new_servers(self._api, desired)
+
+    def remove_own_firewall(self, desired: DesiredResources) -> None:
+        """Take the firewall that drkit has given to servers without one off the nodes."""
+        with parsing_responses():
+            firewall_rules.remove_own_firewall(self._api, desired)
+
+    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+        with parsing_responses():
+            return servers.created_server_addresses(self._api, desired.restore_id)
+
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+        with parsing_responses():
+            return servers.find_running_servers(self._api, restore_id)
+
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+        with parsing_responses():
+            current = self._unkeyed.pop(server.name, None) or require_resource(self._api.client.servers, server.name)
+            updated = servers.store_host_keys(current, host_keys)
+        if len(host_keys) > 1:
+            self._unkeyed[server.name] = updated
+        return replace(server, host_keys=host_keys, has_bootstrap_key=len(host_keys) > 1)
+
+    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with parsing_responses():
+            return tuple(old_servers.read_statuses(self._api, desired))
+
+    def list_volumes(self) -> dict[str, ProviderVolume]:
+        """Return the project's volumes by CSI volume handle."""
+        with parsing_responses():
+            return cloud_volumes.list_volumes(self._api)
+
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        with parsing_responses():
+            old_servers.detach_volumes(self._api, desired)
+            cloud_volumes.require_attachable(self._api, desired)
+
+    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        with parsing_responses():
+            old_servers.fence(self._api, desired)
+        return self.old_server_statuses(desired)
+
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
+        with parsing_responses():
+            return load_balancer.ensure_load_balancer(self._api, desired)
+
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
+        with parsing_responses():
+            return tuple(load_balancer.get_target_health(self._api, desired))
+
+    def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
+        with parsing_responses():
+            return dns_records.get_record(self._api, name, kind)
+
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
+        with parsing_responses():
+            return dns_records.set_record(self._api, restore_id, record)
+
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
+        with parsing_responses():
+            return tuple(destroy.destroy_restore(self._api, restore_id))
+
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
+        with parsing_responses():
+            return destroy.find_expired_rehearsals(self._api, now)
+
+    def _find_conflicts(self, desired: DesiredResources) -> Iterator[str]:
+        client = self._api.client
+        network = desired.network
+        balancer = desired.balancer
+        if network is not None and not network.ip_range and find_by_name(client.networks, network.name) is None:
+            yield f"network {network.name}: not found, and the backup does not contain its settings"
+        if balancer is not None and not balancer.kind and find_by_name(client.load_balancers, balancer.name) is None:
+            yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
+        yield from old_servers.find_name_conflicts(self._api, desired)
+
+    def _notes(self, desired: DesiredResources) -> Iterator[str]:
+        for group in desired.placement_groups:
+            if (other := group_name(self._api, desired, group)) != group:
+                yield f"placement group {group} has no room for the new servers; they go into {other}"
+        yield from self._other_restore_warnings(desired)
+        for resources, name in _adoptable_resources(self._api, desired):
+            if find_by_name(resources, name) is not None:
+                yield f"{kind_name(resources)} {name}: will be adopted"
+
+    def _other_restore_warnings(self, desired: DesiredResources) -> Iterator[str]:
+        """Warn about servers of other real restores, which may have been started on another machine."""
+        for server in self._api.client.servers.get_all(label_selector=naming.CREATED_BY):
+            creator = labels_of(server)[naming.CREATED_BY]
+            if (
+                creator != desired.restore_id
+                and naming.EXPIRES not in labels_of(server)
+                and not old_servers.is_old_server(server, desired)
+            ):
+                yield (
+                    f"server {server.name}: belongs to the restore {creator}; if that restored the same"
+                    " cluster, check which of the two is in use before you delete one with drkit teardown"
+                )
+
+
+def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[ResourceClient[object], str]]:
+    if desired.network is not None:
+        yield api.client.networks, desired.network.name
+    for firewall in desired.firewalls:
+        yield api.client.firewalls, firewall.name
+    for group in desired.placement_groups:
+        yield api.client.placement_groups, group_name(api, desired, group)
+    if desired.balancer is not None:
+        yield api.client.load_balancers, desired.balancer.name
+
+
+def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
+    """Return warnings about conditions that may stop a restore now or later.
+
+    Raises:
+        ConfigurationError: neither the server type nor an alternative can be ordered.
+        PreflightFailed: the image cannot be ordered, or the load balancer cannot serve the new servers.
+    """
+    checks = (
+        *(_check_servers, _check_balancer_type, _check_balancer),
+        *(_check_internet_access, _check_ssh_access, _check_vswitches),
+    )
+    return tuple(dict.fromkeys(warning for check in checks for warning in check(api, desired)))
+
+
+def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    catalog = server_types.fetch_catalog(api)
+    zones = servers.network_zones(api, desired)
+    images = set()
+    for server in desired.servers:
+        candidates = server_choices(server, desired.alternatives, catalog, zones)
+        yield from _check_server_type(ServerChoice(server.server_type, server.location), candidates, catalog)
+        images.add((server.image, catalog.architectures[candidates[0].server_type]))
+    for name, architecture in sorted(images):
+        image = server_types.find_image(api, name, architecture)
+        if image is None:
+            raise PreflightFailed(
+                f"Hetzner offers no image {name} for {architecture}",
+                "set the target's image to one from: hcloud image list",
+            )
+        yield from _warn_of_removal(f"image {name}", server_types.removal_date(image))
+
+
+def _check_server_type(
+    requested: ServerChoice, candidates: tuple[ServerChoice, ...], catalog: ServerCatalog
+) -> Iterator[str]:
+    if candidates[0] != requested:
+        yield f"{requested} can no longer be ordered; a restore uses {candidates[0]}"
+    if not any(choice.server_type in catalog.available[choice.location] for choice in candidates):
+        yield f"sold out now: {', '.join(map(str, candidates))}"
+    for choice in candidates:
+        yield from _warn_of_removal(str(choice), catalog.removals.get((choice.server_type, choice.location)))
+
+
+def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
+    if removal is not None:
+        yield f"{subject} cannot be ordered after {removal:%Y-%m-%d}"
+
+
+def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    if desired.balancer is None or not desired.balancer.kind:
+        return
+    subject = f"load balancer type {desired.balancer.kind}"
+    offer = find_by_name(api.client.load_balancer_types, desired.balancer.kind)
+    if offer is not None and not server_types.is_retired(offer):
+        yield from _warn_of_removal(subject, server_types.removal_date(offer))
+    elif find_by_name(api.client.load_balancers, desired.balancer.name) is not None:
+        yield f"{subject} can no longer be ordered: {desired.balancer.name} cannot be recreated if it is lost"
+    else:
+        raise PreflightFailed(
+            f"{subject} can no longer be ordered",
+            f"create the load balancer {desired.balancer.name} with its "
+            "services in the Hetzner Console, then try again",
+        )
+
+
+def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Find what Hetzner would refuse only at the cutover."""
+    spec = desired.balancer
+    if spec is None:
+        return
+    existing = find_by_name(api.client.load_balancers, spec.name)
+    if existing is not None and existing.location is not None:
+        zone = existing.location.network_zone
+        zones = {location.name: location.network_zone for location in api.client.locations.get_all()}
+        for server in desired.servers:
+            if server.name in spec.targets and zones.get(server.location, zone) != zone:
+                raise PreflightFailed(
+                    f"load balancer {spec.name} is in the network zone {zone} and cannot reach {server.location}",
+                    "choose a location of that zone, or rename the load balancer so that the restore creates a new one",
+                )
+    required = {key for service in spec.services for key in fields.items(service, "http", "certificates")}
+    for certificate in sorted(required):
+        if find_by_id(api.client.certificates, certificate) is not None:
+            continue
+        problem = f"load balancer {spec.name} cannot be recreated: the project has no certificate {certificate}"
+        if existing is None:
+            raise PreflightFailed(problem, "create it with its services in the Hetzner Console, then try again")
+        yield problem
+
+
+def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    private = [server.node_name for server in desired.servers if not server.public_ipv4]
+    if not private:
+        return
+    network = current_network(api, desired)
+    running = api.client.servers.get_all(status=["running"])
+    if network is None or not network.nat_gateway:
+        reason = "no route for 0.0.0.0/0 in a private network"
+    elif not any(network.nat_gateway in servers.all_addresses(server) for server in running):
+        reason = f"no server runs at its NAT gateway {network.nat_gateway}"
+    else:
+        return
+    for name in private:
+        yield f"{name} has no public IPv4 and {reason}: set up a NAT gateway, or it cannot download k3s from GitHub"
+
+
+def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    rules = _firewall_rules(api, desired)
+    for server in desired.servers:
+        port = server.ssh_port or SSH_PORT
+        if server.firewalls and not any(_allows_port(rule, port) for name in server.firewalls for rule in rules[name]):
+            yield (
+                f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new servers:"
+                " open it, or set the target's ssh.port to an open port"
+            )
+
+
+def _firewall_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
+    existing = {str(firewall.name): tuple(firewall.rules or ()) for firewall in api.client.firewalls.get_all()}
+    return {firewall.name: firewall.rules for firewall in desired.firewalls} | existing
+
+
+def _allows_port(rule: FirewallRule, port: int) -> bool:
+    if (rule.direction, rule.protocol) != ("in", "tcp"):
+        return False
+    first, _, last = (rule.port or "any").partition("-")
+    return first == "any" or int(first) <= port <= int(last or first)
+
+
+def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    network = desired.network
+    if network is None or not network.vswitches or find_by_name(api.client.networks, network.name) is not None:
+        return
+    for subnet in network.vswitches:
+        yield (
+            f"network {network.name} is recreated without the subnet {subnet.ip_range} of vSwitch {subnet.vswitch_id}:"
+            " add it afterwards with hcloud network add-subnet --type vswitch"
+        )

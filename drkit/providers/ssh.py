@@ -1,0 +1,100 @@
+"""The ``ssh`` provider: existing servers, given by address. The user manages everything else."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from drkit.common.errors import PreflightFailed
+from drkit.providers.base import (
+    DesiredResources,
+    DnsChange,
+    DnsRecordSet,
+    OldServerStatus,
+    ProvisionedLoadBalancer,
+    ProvisionedServer,
+    ResourceResult,
+    TargetHealth,
+)
+
+_MANUAL_DNS_HINT = "the provider ssh does not manage DNS: change the record by hand at your DNS provider"
+
+
+class SshProvider:
+    """A ``Provider`` that creates and deletes nothing.
+
+    Host keys come from the user's known_hosts, because there is no other trusted channel.
+
+    Args:
+        addresses: the address of each server, by its name in the target.
+    """
+
+    name = "ssh"
+
+    def __init__(self, addresses: Mapping[str, str | None]) -> None:
+        self._addresses = addresses
+
+    def check(self, desired: DesiredResources) -> tuple[str, ...]:
+        missing = [server.node_name for server in desired.servers if not self._addresses.get(server.node_name)]
+        if missing:
+            raise PreflightFailed(
+                f"no address configured for {', '.join(missing)}",
+                "set an address for each server of the target: servers: [{name: s1, address: 198.51.100.7}]",
+            )
+        addresses = [self._addresses[server.node_name] for server in desired.servers]
+        if len(set(addresses)) != len(addresses):
+            raise PreflightFailed("two servers of the target have the same address", "give each server its own address")
+        if desired.balancer is not None:
+            raise PreflightFailed(
+                f"the provider ssh has no load balancer {desired.balancer.name}",
+                "remove load_balancer from the target, and route traffic to the servers by hand",
+            )
+        return ()
+
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:  # noqa: ARG002 - nothing is created
+        return ()
+
+    def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
+        spec = desired.server(name)
+        address = self._addresses.get(spec.node_name)
+        if not address:
+            raise PreflightFailed(f"no address configured for {spec.node_name}")
+        return ProvisionedServer(name=name, node_name=spec.node_name, address=address, public=(address,))
+
+    def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
+        return frozenset(filter(None, (self._addresses.get(server.node_name) for server in desired.servers)))
+
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:  # noqa: ARG002 - it creates no server
+        return {}
+
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:  # noqa: ARG002 - known_hosts is the user's
+        return server
+
+    def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        """Report every old server as possibly running, because its state is unknown."""
+        return tuple(OldServerStatus(server.name, off=False) for server in desired.old_servers)
+
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        """Do nothing: this provider has no volumes."""
+
+    def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
+        """Report the status only. This provider cannot power servers off."""
+        return self.old_server_statuses(desired)
+
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:  # noqa: ARG002 - there is no load balancer
+        return None
+
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:  # noqa: ARG002 - there is no load balancer
+        return ()
+
+    def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
+        raise PreflightFailed(f"{name} {kind} cannot be read from here", _MANUAL_DNS_HINT)
+
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:  # noqa: ARG002 - DNS is not managed
+        raise PreflightFailed(f"{record.name} {record.kind} cannot be changed from here", _MANUAL_DNS_HINT)
+
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:  # noqa: ARG002 - nothing was created
+        return ()
+
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:  # noqa: ARG002 - nothing was created
+        return ()

@@ -1,0 +1,1 @@
+"""Pruning: delete the recovery points that retention does not keep."""

@@ -1,0 +1,76 @@
+"""Which earlier restore ``--resume`` and ``drkit teardown`` refer to.
+
+The functions take a target's restores, newest first. A later partial restore never hides one that creates servers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from drkit.config.model import Config
+from drkit.steps.restore_summaries import RestoreSummary, journal_paths, read_summaries, read_summary
+
+
+def read_previous(config: Config, target: str = "", *, strict: bool = False) -> list[RestoreSummary]:
+    """Return this cluster's restores to one or all targets that were started on this machine, newest first.
+
+    Args:
+        strict: raise ``PreflightFailed`` if the newest journal is unreadable, so that no older one takes its place.
+    """
+    paths = journal_paths(target)
+    if strict and paths:
+        read_summary(paths[0])
+    return [summary for summary in read_summaries(paths) if summary.plan.cluster == config.cluster.name]
+
+
+def find_resumable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the restore that ``--resume`` continues: the newest unfinished one, unless it was superseded."""
+    return next((summary for summary in (*restores[:1], *_rebuilds(restores)[:1]) if not summary.finished), None)
+
+
+def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the restore that a teardown deletes: the latest that created servers, then incomplete ones.
+
+    An older successful restore is never chosen, so a second teardown cannot delete the live cluster.
+    """
+    candidates = _rebuilds(restores) or restores[:1]
+    if not candidates:
+        return None
+    latest = candidates[0]
+    return next(filter(_is_incomplete, candidates), latest) if latest.removed else latest
+
+
+def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return a restore that left an incomplete cluster whose names a new restore would need."""
+    last = next((summary for summary in _rebuilds(restores) if not summary.is_rehearsal), None)
+    return last if last and _is_incomplete(last) else None
+
+
+def find_adoptable(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the newest finished rebuild that still exists, unless the configuration is for a later one."""
+    finished = (item for item in _rebuilds(restores) if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    return next((item for item in finished if item.restore_id >= config.cluster.restored_by), None)
+
+
+def find_database_restore(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
+    """Return the newest finished restore to a target that has only databases."""
+    targets = {name for name, target in config.targets.items() if target.databases_only}
+    finished = (item for item in restores if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    return next((item for item in finished if item.plan.target in targets), None)
+
+
+def find_unadopted(config: Config) -> RestoreSummary | None:
+    """Return the restore that has replaced the configured cluster."""
+    summary = find_adoptable(config, read_previous(config))
+    return summary if summary and summary.restore_id != config.cluster.restored_by else None
+
+
+def _is_incomplete(summary: RestoreSummary) -> bool:
+    """Return whether a restore, or its deletion, was started but not completed."""
+    if summary.finished:
+        return summary.destroyed and not summary.removed
+    return bool(summary.statuses)
+
+
+def _rebuilds(restores: Iterable[RestoreSummary]) -> list[RestoreSummary]:
+    return [summary for summary in restores if summary.plan.machines and not summary.plan.is_provisional]

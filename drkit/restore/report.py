@@ -1,0 +1,274 @@
+"""The results of ``drkit restore``: the preview of a plan, and the report that is derived from a journal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from pydantic import computed_field
+
+from drkit.common import state
+from drkit.common.findings import Finding, Severity
+from drkit.common.values import PreciseTimestamp, Timestamp, Value
+from drkit.restore.remaining_tasks import manual_tasks, pending_adoption
+from drkit.steps.base import RestorePlan, Step, StepCategory, sort_steps
+from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.steps.restore_journal import AttemptEntry, RestoreHistory, StatusEntry
+from drkit.steps.restore_summaries import RunStatus
+from drkit.steps.results import OldDnsRecord, StepMessage, UnrestoredItem
+from drkit.vault.points.archive_names import slug
+
+_COMPLETED = frozenset({RunStatus.DONE, RunStatus.PARTIAL})
+
+
+class PlanPreview(RestorePlan):
+    """A plan, and the reasons to refuse it that are known without contacting the target's servers."""
+
+    refusals: tuple[Finding, ...] = ()
+
+
+class StepReport(Value):
+    """One run of a step. ``start`` is in seconds since the start of the first attempt."""
+
+    id: str
+    action: str
+    title: str
+    category: StepCategory
+    status: RunStatus
+    start: float
+    seconds: float
+    attempt: int
+    error: str = ""
+    critical: bool = False
+
+    @property
+    def completed(self) -> bool:
+        return self.status in _COMPLETED
+
+
+class AttemptReport(Value):
+    """One attempt. ``start`` is in seconds since the start of the first one."""
+
+    number: int
+    started: PreciseTimestamp
+    start: float
+    seconds: float
+    status: RunStatus
+
+
+@dataclass(frozen=True)
+class CriticalPath:
+    """The ids of the slowest chain of dependent steps, and its duration."""
+
+    steps: tuple[str, ...] = ()
+    seconds: float = 0.0
+
+
+class RestoreReport(Value):
+    """The outcome of a restore across all its attempts."""
+
+    cluster: str
+    target: str
+    restore: str
+    mode: RestoreMode
+    request: RestoreRequest
+    sources: tuple[PlannedSource, ...]
+    copies: dict[str, str] = {}
+    """The vault from which each source was read."""
+    locked_copies: dict[str, str] = {}
+    """The locked copy that was read in place of that vault, if any."""
+    partial: tuple[UnrestoredItem, ...]
+    differing_objects: int
+    unverified: tuple[str, ...]
+    compared: tuple[str, ...]
+    roles_created: tuple[str, ...]
+    warnings: tuple[str, ...]
+    plan_warnings: int
+    """How many of the first ``warnings`` are those of the plan."""
+    notes: tuple[str, ...]
+    reissue: tuple[str, ...]
+    """External credentials and settings that the user has to reissue or update."""
+    adoption: tuple[Finding, ...] = ()
+    """What was done to protect the new cluster, and what was not."""
+    manual_tasks: tuple[Finding, ...] = ()
+    old_records: tuple[OldDnsRecord, ...]
+    steps: tuple[StepReport, ...]
+    """The completed runs, in start order."""
+    aborted: tuple[StepReport, ...]
+    """The runs that failed, were interrupted or were killed."""
+    critical_path: CriticalPath
+    attempts: tuple[AttemptReport, ...]
+    report: Path
+    """The HTML page. The ``.json`` and ``.txt`` versions are next to it."""
+
+    @property
+    def finished(self) -> bool:
+        """Whether all steps were completed, in full or partially."""
+        return self.attempts[-1].status is RunStatus.FINISHED
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def todo(self) -> list[Finding]:
+        """All that remains for the user, most urgent first."""
+        return open_tasks((*self.adoption, *self.manual_tasks))
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def verified(self) -> bool:
+        """Whether everything was restored and the fingerprints of the data match."""
+        return self.finished and not self.partial and not self.unverified
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def started(self) -> Timestamp:
+        return self.attempts[0].started
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def rto_seconds(self) -> float:
+        """The time from the start to the last verification, including gaps between attempts."""
+        return round(self.attempts[-1].start + self.attempts[-1].seconds, 3)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def point(self) -> str:
+        """The newest recovery point that the restore read."""
+        return max((source.point for source in self.sources), default="")
+
+
+def open_tasks(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings that need an action, most urgent first."""
+    return sorted((item for item in findings if item.severity is not Severity.OK), key=lambda item: -item.severity.rank)
+
+
+def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
+    """Build the report of a finished or unfinished restore. The history must contain an attempt."""
+    attempts, runs = _replay(plan, history)
+    done = sorted((run for run in runs if run.completed), key=lambda run: run.start)
+    critical = find_critical_path(_as_run(plan.steps, done), {run.id: run.seconds for run in done})
+    results = history.results
+    unrestored = {entry.step: entry.unrestored for entry in history.entries_of(StatusEntry) if entry.result}
+    unverified = (step.source for step in plan.steps if step.id in results and results[step.id].unverified)
+    compared = {item for result in results.values() for item in result.compared}
+    finished = attempts[-1].status is RunStatus.FINISHED
+    reissue = _texts(history, "reissue")
+    return RestoreReport(
+        cluster=plan.cluster,
+        target=plan.target,
+        restore=history.restore_id,
+        mode=plan.mode,
+        request=plan.request,
+        sources=plan.sources,
+        copies=history.copies,
+        locked_copies=history.locked_copies,
+        partial=tuple(item for items in unrestored.values() for item in items),
+        differing_objects=sum(result.differing_objects for result in results.values()),
+        unverified=(*plan.skipped, *unverified),
+        compared=tuple(sorted(compared.difference(*(result.not_compared for result in results.values())))),
+        roles_created=tuple(dict.fromkeys(role for result in results.values() for role in result.roles_created)),
+        warnings=tuple(dict.fromkeys((*plan.warnings, *_texts(history, "warning")))),
+        plan_warnings=len(plan.warnings),
+        notes=_texts(history, "note"),
+        reissue=reissue,
+        adoption=pending_adoption(plan, history) if finished else (),
+        manual_tasks=tuple(manual_tasks(plan, history, reissue)) if finished else (),
+        old_records=_old_records(history),
+        steps=tuple(run.replace(critical=run.id in critical.steps) for run in done),
+        aborted=tuple(run for run in runs if not run.completed),
+        critical_path=critical,
+        attempts=tuple(attempts),
+        report=state.state_dir() / "reports" / slug(plan.target) / f"{history.restore_id}.html",
+    )
+
+
+def _replay(plan: RestorePlan, history: RestoreHistory) -> tuple[list[AttemptReport], list[StepReport]]:
+    by_attempt: list[tuple[datetime, list[StatusEntry]]] = []
+    for entry in history.entries:
+        if isinstance(entry, AttemptEntry):
+            by_attempt.append((entry.at, []))
+        elif isinstance(entry, StatusEntry):
+            by_attempt[-1][1].append(entry)
+    attempts = []
+    runs = list[StepReport]()
+    for number, (started, entries) in enumerate(by_attempt, 1):
+        statuses = {entry.status for entry in entries}
+        endings = (RunStatus.FINISHED, RunStatus.FAILED, RunStatus.INTERRUPTED)
+        attempt = AttemptReport(
+            number=number,
+            started=started,
+            start=round((started - by_attempt[0][0]).total_seconds(), 3),
+            seconds=max((entry.since for entry in entries), default=0.0),
+            status=next((status for status in endings if status in statuses), RunStatus.KILLED),
+        )
+        attempts.append(attempt)
+        runs += _step_runs(plan, attempt, entries)
+    return attempts, runs
+
+
+def _step_runs(plan: RestorePlan, attempt: AttemptReport, entries: Sequence[StatusEntry]) -> Iterator[StepReport]:
+    starts = {entry.step: entry.since for entry in entries if entry.status is RunStatus.STARTED}
+    ends = {entry.step: entry for entry in entries if entry.status is not RunStatus.STARTED}
+    for step in plan.steps:
+        if step.id in starts:
+            end = ends.get(step.id) or StatusEntry(status=RunStatus.KILLED, since=attempt.seconds)
+            yield StepReport(
+                id=step.id,
+                action=step.action,
+                title=step.describe(),
+                category=step.category,
+                status=RunStatus.PARTIAL if end.unrestored else end.status,
+                start=round(attempt.start + starts[step.id], 3),
+                seconds=round(end.since - starts[step.id], 3),
+                attempt=attempt.number,
+                error=end.error,
+            )
+
+
+def _texts(history: RestoreHistory, message_type: str) -> tuple[str, ...]:
+    messages = history.entries_of(StepMessage)
+    return tuple(dict.fromkeys(str(message.value) for message in messages if message.message_type == message_type))
+
+
+def _old_records(history: RestoreHistory) -> tuple[OldDnsRecord, ...]:
+    """Return the first record per name and type, because a retried step sees its own change."""
+    records: dict[tuple[str, str], OldDnsRecord] = {}
+    for message in history.entries_of(StepMessage):
+        if isinstance(record := message.value, OldDnsRecord):
+            records.setdefault((record.name, record.type), record)
+    return tuple(records.values())
+
+
+def _as_run(steps: Sequence[Step], runs: Sequence[StepReport]) -> list[Step]:
+    """Count an awaited step as a need if it had ended when the later step started."""
+    starts = {run.id: run.start for run in runs}
+    ends = {run.id: round(run.start + run.seconds, 3) for run in runs}
+
+    def waited_for(step: Step) -> tuple[str, ...]:
+        return tuple(name for name in step.awaits if name in ends and ends[name] <= starts.get(step.id, 0.0))
+
+    return [step.replace(needs=step.needs + waited_for(step)) for step in steps]
+
+
+def find_critical_path(steps: Sequence[Step], seconds: Mapping[str, float]) -> CriticalPath:
+    """Return the critical path, which bounds the duration of a restore however many steps run in parallel.
+
+    Steps that are missing from ``seconds`` take no time.
+    """
+    ends: dict[str, float] = {}
+    predecessors: dict[str, str] = {}
+    for step in sort_steps(steps):
+        last = max(step.needs, key=lambda need: ends[need], default="")
+        predecessors[step.id] = last
+        ends[step.id] = ends.get(last, 0.0) + seconds.get(step.id, 0.0)
+    if not ends:
+        return CriticalPath()
+    current = max(ends, key=lambda step: ends[step])
+    total = ends[current]
+    chain = []
+    while current:
+        chain.append(current)
+        current = predecessors[current]
+    return CriticalPath(tuple(reversed(chain)), round(total, 3))

@@ -1,0 +1,313 @@
+"""Checks of Hetzner resources: API tokens, restore targets, server availability and Storage Boxes."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import hcloud
+import requests
+
+from drkit.common import progress
+from drkit.common.certificate_authorities import certificate_hint
+from drkit.common.check_runner import CheckSpec, passed, skipped, warning
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import PlainReporter
+from drkit.config import secrets
+from drkit.config.model import Config
+from drkit.config.sections import Secret, Target, VaultConfig
+from drkit.providers import factory
+from drkit.providers.hetzner import project, storage_box
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.provider import preflight_warnings
+from drkit.providers.plugins import is_disposable
+from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
+from drkit.sources.kinds import kind_of
+from drkit.target.machines import assign_old_nodes, authorized_key, target_ssh_settings
+from drkit.vault.borg import open_vaults
+from drkit.vault.points import catalog, signing
+
+_AVAILABILITY_TIMEOUT = 300.0
+
+_INHERITED_SETTINGS = ("server_type", "location", "image")
+"""Target settings that default to the backed-up values. Backups record them only with ``cluster.token``."""
+
+_TOKEN_TIMEOUT = 15.0
+_READ_ONLY_CODES = frozenset({"token_readonly", "forbidden"})
+_INVALID_REQUEST_CODES = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
+
+
+class _NewestTopology:
+    """The newest backed-up topology, read once and shared by all targets."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._lock = threading.Lock()
+        self._result: tuple[dict[str, Any], list[str]] | None = None
+
+    def get(self) -> tuple[dict[str, Any], list[str]]:
+        """Return the topology, which is empty if there is none, and warnings."""
+        with self._lock:
+            try:
+                self._result = self._result or (self._read(), [])
+            except NoRepository:
+                self._result = {}, []
+            except DrkitError as error:
+                self._result = {}, [f"cannot read the newest topology: {error.message}"]
+            return self._result
+
+    def _read(self) -> dict[str, Any]:
+        vaults = open_vaults(self._config)
+        verifier = signing.load_verifier(self._config)
+        listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
+        for point in listing.points:
+            for source in point.complete_sources:
+                if topology := kind_of(source).restorer.read_topology(vaults, source):
+                    return topology
+        if listing.problems:
+            raise listing.problems[0]
+        return {}
+
+
+def availability_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each Hetzner target: its types, images and locations can still be ordered."""
+    if is_disposable(config.drills.provider) and project.is_default_endpoint():
+        return []  # the token is not Hetzner's
+    topology = _NewestTopology(config)
+    return [
+        CheckSpec(
+            f"servers for target {name}",
+            partial(_check_availability, config, name, topology),
+            _AVAILABILITY_TIMEOUT,
+            PreflightFailed.exit_code,
+        )
+        for name, target in config.targets.items()
+        if target.provider == "hetzner"
+    ]
+
+
+def _check_availability(config: Config, name: str, topology: _NewestTopology) -> Finding:
+    document, warnings = topology.get()
+    target = config.targets[name]
+    section = f"targets.{name}"
+    if not document and not target.servers:
+        target = target.model_copy(update={"servers": ["server"]})
+    try:
+        desired = plan_resources(
+            document, target, "check", (), section=section, replaced_nodes=_predecessors(document, target)
+        )
+    except ConfigurationError as error:
+        if document:
+            raise
+        reason = "; ".join(warnings) or "there is no backup of the topology yet"
+        severity = Severity.WARNING if warnings else Severity.SKIPPED
+        return Finding(severity=severity, message=f"{reason}; {error.message}")
+    api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
+    with parsing_responses():
+        warnings = [*warnings, *preflight_warnings(api, desired)]
+    if warnings:
+        hint = f"review server_type, image, location and alternatives of {section}"
+        return warning("\n".join(warnings), hint)
+    orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}
+    return passed(f"can be ordered: {', '.join(sorted(orders))}")
+
+
+def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
+    """Return the old node that each machine of the target replaces, as a restore pairs them."""
+    pairs: dict[str, str] = {}
+    for machines, is_server in ((target.servers, True), (target.agents, False)):
+        old = [node["name"] for node in topology.get("nodes", ()) if (CONTROL_PLANE in node["labels"]) == is_server]
+        if machines and old:
+            pairs.update(
+                assign_old_nodes([machine if isinstance(machine, str) else machine.name for machine in machines], old)
+            )
+    return pairs
+
+
+def storage_box_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each vault on a Storage Box: fill level, snapshot plan, delete protection, access."""
+    return [
+        CheckSpec(f"Storage Box of vault {name}", partial(_check_storage_box, config, name), warn_only=True)
+        for name in storage_box.vault_names(config)
+    ]
+
+
+def _check_storage_box(config: Config, name: str) -> Finding:
+    found = storage_box.storage_box_for_vault(config, name)
+    if found is None:
+        hint = f"set vaults.{name}.storage_box.token to a read-only token of the Storage Box's project"
+        return skipped("no token shows its fill level and snapshot plan", hint)
+    api, box = found
+    vault = config.vaults[name]
+    access = storage_box.access_settings(api, box, vault.url)
+    problems = dict([*_box_problems(box), *_access_problems(access), *_token_problems(config, vault)])
+    summary = [f"{box.name}: {box.fill_level}", *problems]
+    if access and not access["reachable_externally"]:
+        summary.append("external reachability is off: a restore must run inside Hetzner's network")
+    severity = Severity.WARNING if problems else Severity.OK
+    return Finding(severity=severity, message="; ".join(summary), hint="; ".join(problems.values()))
+
+
+def _box_problems(box: storage_box.StorageBox) -> Iterator[tuple[str, str]]:
+    if not box.has_snapshot_plan:
+        yield (
+            "no snapshot plan: snapshots are the copy that a stolen SSH key cannot delete",
+            f"hcloud storage-box enable-snapshot-plan --max-snapshots 10 --hour 2 --minute 0 {box.id}",
+        )
+    if not box.delete_protection:
+        yield "no delete protection", f"hcloud storage-box enable-protection {box.id} delete"
+    if box.nearly_full:
+        yield "nearly full", storage_box.FULL_HINT
+    if box.status != "active":
+        yield f"its status is {box.status}", "see the Hetzner Console"
+
+
+def _access_problems(access: dict[str, bool] | None) -> Iterator[tuple[str, str]]:
+    if access is None:
+        yield "the sub-account does not exist", "check the user in the vault's url"
+    elif not access["ssh_enabled"]:
+        yield "SSH is disabled for the account", "enable SSH support in the Hetzner Console"
+    elif access.get("readonly"):
+        yield "the sub-account is read-only", "allow writing in the Hetzner Console"
+
+
+def _token_problems(config: Config, vault: VaultConfig) -> Iterator[tuple[str, str]]:
+    # Only a machine that makes backups has the private signing key.
+    if vault.storage_box.prune_token is None or signing.existing_signer(config) is None:
+        return
+    try:
+        secrets.fetch(vault.storage_box.prune_token, "prune_token")
+    except ConfigurationError:
+        return
+    yield (
+        "this backup machine can read prune_token, which can delete the Storage Box and its snapshots",
+        "keep prune_token only on a separate machine that prunes, or remove it and rely on the snapshot plan",
+    )
+
+
+def target_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each target whose servers drkit creates."""
+    return [
+        CheckSpec(
+            f"target {name}",
+            partial(_check_target, config, name, target),
+            timeout_exit_code=ConfigurationError.exit_code,
+        )
+        for name, target in config.targets.items()
+        if target.creates_servers
+    ]
+
+
+def _check_target(config: Config, name: str, target: Target) -> Finding:
+    authorized_key(f"targets.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
+    unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
+    if target.provider == "hetzner" and unknown and config.cluster.token is None:
+        message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
+        hint = f"add them to targets.{name}, or set cluster: {{token: …}} before the next backup"
+        return warning(message, hint)
+    return passed("an SSH key for new servers is configured")
+
+
+def token_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each configured token. Those of a disposable cluster are never sent to Hetzner."""
+    if is_disposable(config.drills.provider) and project.is_default_endpoint():
+        message = "the token of a disposable cluster is not sent to Hetzner"
+        return [CheckSpec(f"token {section}", lambda: skipped(message)) for section, _, _ in _configured_tokens(config)]
+    return [
+        CheckSpec(
+            f"token {section}",
+            partial(_check_token, config, token, section, needs_write=needs_write),
+            timeout_exit_code=PreflightFailed.exit_code,
+        )
+        for section, token, needs_write in _configured_tokens(config)
+    ]
+
+
+def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
+    """Yield the configuration key of each token, the token, and whether it needs write access."""
+    if config.cluster.token is not None:
+        yield "cluster.token", config.cluster.token, False
+    for name, vault in config.vaults.items():
+        if vault.storage_box.token is not None and name not in config.derived_vaults:
+            yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
+    if config.drills.token is not None:
+        yield "drills.token", config.drills.token, bool(config.drills.allow)
+    for name, target in config.targets.items():
+        if target.provider == "hetzner" and target.token is not None:
+            yield f"targets.{name}.token", target.token, True
+
+
+def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> Finding:
+    token = secrets.fetch(secret, section)
+    summary, may_write = probe_token(token, section, needs_write=needs_write)
+    summary += "; a read-only token would be enough" if may_write and section == "cluster.token" else ""
+    return check_token_scope(config, token, summary) if may_write else passed(summary)
+
+
+def probe_token(token: str, section: str, *, needs_write: bool) -> tuple[str, bool]:
+    """Return a description of the token, and whether it may write. Raise ``PreflightFailed`` if it is of no use."""
+    if not token.isascii():  # an HTTP header could not carry it
+        raise PreflightFailed(f"{section}: the token has a character that no token has", "copy it again")
+
+    client = hcloud.Client(
+        token=token,
+        api_endpoint=project.cloud_endpoint(),
+        application_name="drkit",
+        timeout=_TOKEN_TIMEOUT,
+        poll_max_retries=0,
+    )
+    try:
+        with progress.log_duration(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
+            servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
+            may_write = _has_write_access(client)
+    except hcloud.APIException as error:
+        raise PreflightFailed(
+            f"{section}: Hetzner's API rejected the token: {error.message} ({error.code})",
+            "create a new token in the Hetzner Console: project, Security, API tokens",
+        ) from error
+    except (requests.RequestException, OSError) as error:
+        raise PreflightFailed(
+            f"{section}: Hetzner's API at {project.cloud_endpoint()} does not answer: {error}", certificate_hint(error)
+        ) from error
+    except (KeyError, TypeError, AttributeError) as error:
+        raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
+    summary = f"valid: a project with {servers} servers; {'read and write access' if may_write else 'read-only'}"
+    if needs_write and not may_write:
+        raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
+    return summary, may_write
+
+
+def check_token_scope(config: Config, token: str, summary: str) -> Finding:
+    """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
+    api = storage_box.connect(token)
+    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.derived_vaults]
+    hint = "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection"
+    try:
+        names = sorted({box.name for url in urls if (box := storage_box.find_storage_box(api, url))})
+    except DrkitError as error:
+        message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
+        return warning(message, "run drkit check again")
+    if not names:
+        return passed(summary)
+    return warning(f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", hint)
+
+
+def _has_write_access(client: hcloud.Client) -> bool:
+    """Test for write access with an invalid request, which cannot create anything.
+
+    The API rejects a read-only token before it validates the request
+    (https://docs.hetzner.cloud/reference/cloud#errors).
+    """
+    try:
+        client.request("POST", "/ssh_keys", json={})
+    except hcloud.APIException as error:
+        if error.code in _READ_ONLY_CODES:
+            return False
+        if error.code in _INVALID_REQUEST_CODES:
+            return True
+        raise
+    return True

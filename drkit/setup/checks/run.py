@@ -1,0 +1,180 @@
+"""Collect the checks that apply to a configuration and run them concurrently."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from drkit.cluster import host_keys
+from drkit.common import process
+from drkit.common.check_runner import CheckRunner, CheckSpec, passed, skipped, warning
+from drkit.common.errors import DrkitError, HostKeyError, NoRepository, PreflightFailed, UsageError
+from drkit.common.findings import Finding, Severity
+from drkit.common.progress import make_reporter
+from drkit.common.values import Value
+from drkit.config.loader import read_config_text
+from drkit.config.model import Config
+from drkit.escrow.export_bundle import compare_escrow
+from drkit.restore.assess_plan import assess_targets
+from drkit.restore.open_backups import backups_of
+from drkit.service.monitor.status_assessment import check_escrow_facts
+from drkit.service.read_status import read_escrow_facts
+from drkit.setup.checks import cluster as cluster_checks
+from drkit.setup.checks import hetzner, service, vaults
+from drkit.setup.checks.copies import copy_checks
+from drkit.setup.checks.credentials import local_credential_checks, ssh_key_checks
+from drkit.setup.checks.volume_keys import volume_key_checks
+from drkit.sources.kinds import KINDS
+from drkit.vault.borg import BORG
+from drkit.vault.points import signing
+from drkit.vault.site import open_site
+
+_SELF_TEST_SECONDS = 60.0
+
+
+class CheckReport(Value):
+    """One finding for each check. ``ok`` is false if a check failed."""
+
+    ok: bool
+    checks: list[Finding]
+
+    @classmethod
+    def of(cls, checks: list[Finding]) -> Self:
+        return cls(ok=not any(check.is_failure for check in checks), checks=checks)
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of the first failed check, or 0."""
+        return next((check.exit_code for check in self.checks if check.is_failure), 0)
+
+
+def run_all_checks(config: Config, file: Path) -> CheckReport:
+    """Run all checks and return the results in the order in which a backup depends on them."""
+    check_runner = CheckRunner()
+    basic_checks = [
+        CheckSpec("borg", _check_borg, timeout_exit_code=PreflightFailed.exit_code),
+        *vaults.repository_checks(config),
+        CheckSpec("signing key", partial(_check_signing_key, config)),
+    ]
+    running_basic = check_runner.start(basic_checks)
+    running_other = check_runner.start(
+        [
+            *(check for kind in KINDS.values() for check in kind.checks(config)),
+            *vaults.storage_checks(config),
+            *copy_checks(config, file),
+            *hetzner.storage_box_checks(config),
+            *hetzner.token_checks(config),
+            *hetzner.target_checks(config),
+            *service.drill_checks(config, file),
+            *service.health_checks(config),
+            *service.metrics_checks(config),
+        ]
+    )
+    # This lists the nodes through the API while the other checks run.
+    cluster, cluster_errors = _collect_cluster_checks(config)
+    running_cluster = check_runner.start(cluster)
+    results = [*(check.wait() for check in running_basic), *cluster_errors]
+    results += [check.wait() for check in [*running_cluster, *running_other]]
+    # Last, because a Storage Box accepts only ten connections at a time.
+    security = check_runner.start(
+        [*ssh_key_checks(config), *volume_key_checks(config), *local_credential_checks(config, file)]
+    )
+    results += [check.wait() for check in security]
+    # After the other checks of the vaults, because it reads the topology from them.
+    results += [check.wait() for check in check_runner.start(hetzner.availability_checks(config))]
+    if (config.targets or config.cluster.is_configured) and not any(check.wait().is_failure for check in running_basic):
+        results += _check_restores(file)
+    escrow = _check_escrow(config, file).replace(subject="escrow")
+    return CheckReport.of(_without_repeated_causes([*results, escrow]))
+
+
+def _without_repeated_causes(results: list[Finding]) -> list[Finding]:
+    """Report a host key once: not for each vault on that host, and not for the other checks of these vaults."""
+    untrusted = [result for result in results if "--accept-host-key" in result.hint]
+    dependents = tuple(f" of {result.subject}" for result in untrusted)
+    first = {result.hint: result for result in reversed(untrusted)}
+    return [
+        result
+        for result in results
+        if first.get(result.hint, result) is result and (result.is_failure or not result.subject.endswith(dependents))
+    ]
+
+
+def run_target_checks(config: Config) -> CheckReport:
+    """Check that the targets' servers can be ordered. Warnings are failures, so that the scheduler reports them."""
+    results = [check.wait() for check in CheckRunner().start(hetzner.availability_checks(config))]
+    failure = {"severity": Severity.ERROR, "exit_code": PreflightFailed.exit_code}
+    return CheckReport.of(
+        [result.replace(**failure) if result.severity is Severity.WARNING else result for result in results]
+    )
+
+
+def _check_restores(file: Path) -> list[Finding]:
+    try:
+        site = open_site(file, lock_wait=1)
+        return assess_targets(backups_of(site, site.list_backups(""), make_reporter()))
+    except NoRepository:
+        return []
+    except DrkitError as error:
+        return [warning(f"cannot be checked: {error.message}", error.hint).replace(subject="restore")]
+
+
+def _check_escrow(config: Config, file: Path) -> Finding:
+    """Check the key escrow. Errors become warnings, because another check reports the same cause."""
+    if config.is_in_pod:
+        problem = next(check_escrow_facts(read_escrow_facts(config, file)), None)
+        return warning(problem.message, problem.hint) if problem else passed("exported, and nothing has changed since")
+    try:
+        status = compare_escrow(config, read_config_text(file))
+    except DrkitError as error:
+        return warning(f"cannot be checked: {error.message}", error.hint)
+    return warning(status.message, status.hint) if status.is_failure else status
+
+
+def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Finding]]:
+    """Return the cluster checks, or a result that explains why there are none."""
+    if config.cluster.kubeconfig is None and not config.cluster.servers:
+        message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
+        finding = skipped(message) if config.databases else warning(message, "add cluster: {kubeconfig: …}")
+        return [], [finding.replace(subject="cluster")]
+    try:
+        return cluster_checks.cluster_access_checks(config), []
+    except DrkitError as error:
+        return [], [Finding.from_error(error, "cluster")]
+
+
+def _check_borg() -> str:
+    """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
+    result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
+    if result.status != 0:
+        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", "reinstall borgbackup")
+    return result.stdout.decode().strip()
+
+
+def _check_signing_key(config: Config) -> str:
+    trusted = signing.load_verifier(config).keys
+    if not trusted:
+        return "none yet, the first backup creates it"
+    return f"trusted: {', '.join(sorted(trusted))}"
+
+
+def accept_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
+    """Pin the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
+
+    Raises:
+        HostKeyError: no vault offers the key.
+    """
+    remote = [vault for vault in config.vaults.values() if vault.is_remote]
+    if not remote:
+        raise UsageError("no vault is reached over SSH, so there is no host key to accept")
+    accepted: list[str] = []
+    last_error: HostKeyError | None = None
+    for vault in remote:
+        try:
+            accepted.append(host_keys.accept_host_key(vault.url, vault.ssh, fingerprint).line)
+        except HostKeyError as error:
+            last_error = error
+    if not accepted and last_error is not None:
+        raise last_error
+    return accepted

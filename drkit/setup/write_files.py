@@ -1,0 +1,89 @@
+"""``drkit init``: write the configuration and the credentials for what was discovered and chosen."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from drkit.common import state
+from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.values import Value
+from drkit.config.model import config_schema
+from drkit.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
+from drkit.setup import config_file
+from drkit.setup.discover import PLACEHOLDER_VAULT_URL, TOKEN_FILE, DiscoveredCluster
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetupRequest:
+    """What to set up, and the configuration file to write."""
+
+    to: Path
+    found: DiscoveredCluster
+    dsn: str = field(default="", repr=False)
+    """The connection string, for one database without a cluster."""
+    token: str = field(default="", repr=False)
+    force: bool
+    """Whether to overwrite an existing configuration and connection string."""
+
+
+class SetupResult(Value):
+    """The configuration file, and the credential files that are new or existed already."""
+
+    written: Path
+    created: list[Path]
+    existing: list[Path]
+    found: DiscoveredCluster
+
+
+def write_setup(request: SetupRequest) -> SetupResult:
+    """Write the credentials, the JSON schema and the configuration.
+
+    Raises:
+        ConfigurationError: a file exists or cannot be written.
+    """
+    try:
+        credentials = _write_credentials(request)
+        state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
+    except OSError as error:
+        raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
+    # Last, so that a failed run can be repeated without --force.
+    config_file.write_config(request.to, config_file.render_config(request.found), force=request.force)
+    return SetupResult(
+        written=request.to,
+        created=[path for path, is_new in credentials.items() if is_new],
+        existing=[path for path, is_new in credentials.items() if not is_new],
+        found=request.found,
+    )
+
+
+def _write_credentials(request: SetupRequest) -> dict[Path, bool]:
+    """Return each credential file, and whether it is new."""
+    directory = request.to.parent
+    found = request.found
+    files = {}
+    if secret := request.token if found.project else request.dsn:
+        path = directory / (TOKEN_FILE if found.project else config_file.dsn_file(found.database))
+        if path.exists() and path.read_text(encoding="utf-8").strip() != secret and not request.force:
+            raise config_file.file_exists_error(path)
+        state.write_durably(path, f"{secret}\n")
+        files[path] = True
+    vaults = (DATABASES,) if found.database else SOURCE_GROUPS
+    return files | config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
+
+
+def parse_vault_location(text: str) -> str:
+    """Validate the vaults' parent location, and make a directory absolute."""
+    if not text:
+        return ""
+    if "://" not in text and ":" in text.partition("/")[0]:  # USER@HOST:DIR would become a local directory
+        raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
+    try:
+        vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
+    except ValidationError as error:
+        # The cause quotes the address, which may contain a password.
+        raise UsageError(f"--vault: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
+    return text if vault.is_remote else str(Path(text).expanduser().absolute())

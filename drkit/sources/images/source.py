@@ -1,0 +1,216 @@
+"""Source ``images``: the digest of each image that a pod runs, and the selected images themselves."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+from drkit.cluster.image_names import full_image_name, is_saved_image
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object, list_if_served
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.views.nodes import NodeView
+from drkit.common.errors import SourceFailed
+from drkit.common.retries import RESTART_SECONDS, is_outage, retry, while_unreachable
+from drkit.common.streams import Write, background_stream
+from drkit.common.watchdog import Watchdog, WorkCanceled
+from drkit.config.image_section import ImagesConfig
+from drkit.interfaces.source import SourceStream
+from drkit.sources.images.containerd import DIGEST, ListedImage, NodeImages
+from drkit.sources.images.details import ImageDetails
+from drkit.sources.images.oci_archive import ImageArchiveWriter
+
+_CONTAINER_LISTS = {"initContainers": "initContainerStatuses", "containers": "containerStatuses"}
+_ENDED = frozenset({"Succeeded", "Failed"})
+_POD_SPEC_BY_LIST = {
+    "/api/v1/pods": ("spec",),
+    "/apis/apps/v1/deployments": ("spec", "template", "spec"),
+    "/apis/apps/v1/statefulsets": ("spec", "template", "spec"),
+    "/apis/apps/v1/daemonsets": ("spec", "template", "spec"),
+    "/apis/batch/v1/cronjobs": ("spec", "jobTemplate", "spec", "template", "spec"),
+}
+# The owner of a namespace chooses the names and their number, and must not fill the descriptor with them.
+_MAX_NAME_CHARS = 512
+_MAX_NOT_SAVED = 100
+_T = TypeVar("_T")
+
+
+@dataclass(kw_only=True)
+class ImageUse:
+    """How pods and workloads use one image."""
+
+    digests: set[str] = field(default_factory=set)
+    started: dict[str, str] = field(default_factory=dict)
+    """When its newest pod was created, by node."""
+    is_running: bool = False
+    """Whether a pod has started it, and has not ended."""
+    is_needed: bool = False
+    """Whether anything names it besides pods that have ended."""
+    is_always_pulled: bool = False
+
+
+def find_image_uses(api: KubeApi) -> dict[str, ImageUse]:
+    """Return the images that pods and workloads name, by full name."""
+    uses: defaultdict[str, ImageUse] = defaultdict(ImageUse)
+    for path, keys in _POD_SPEC_BY_LIST.items():
+        for obj in list_if_served(api, path):
+            spec = fields.mapping(obj, *keys)
+            created = _creation_time(obj)
+            node = fields.text(spec, "nodeName")
+            is_active = fields.text(obj, "status", "phase") not in _ENDED
+            for container, digest in _list_containers(obj, spec):
+                use = uses[full_image_name(fields.text(container, "image"))]
+                use.is_needed |= is_active
+                use.is_always_pulled |= fields.text(container, "imagePullPolicy") == "Always"
+                if digest:
+                    use.digests.add(digest)
+                    use.started[node] = max(created, use.started.get(node, ""))
+                    use.is_running |= is_active
+    return dict(uses)
+
+
+def _creation_time(pod: Object) -> str:
+    """Rank a static pod as the oldest: a node can create one for any image at any time."""
+    is_static = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
+    return "" if is_static else fields.text(pod, "metadata", "creationTimestamp")
+
+
+def _list_containers(obj: Object, spec: Object) -> Iterator[tuple[Object, str]]:
+    """Yield each container and, if it has started, the digest of its image."""
+    for containers, statuses in _CONTAINER_LISTS.items():
+        ids = {fields.text(status, "name"): status.get("imageID") for status in fields.items(obj, "status", statuses)}
+        for container in fields.items(spec, containers):
+            if 0 < len(fields.text(container, "image")) <= _MAX_NAME_CHARS:
+                digest = DIGEST.search(ids.get(fields.text(container, "name")) or "")
+                yield container, digest[0] if digest else ""
+
+
+@dataclass(frozen=True)
+class ImageSource:
+    """The images of a cluster. One that no node can provide causes a warning, and costs no other."""
+
+    api: KubeApi
+    nodes: Sequence[Node]
+    config: ImagesConfig
+    name: str = "images"
+    kind: str = "images"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "images.tar"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Start reading. No node is contacted unless an image is selected.
+
+        Raises:
+            SourceFailed: an API request failed.
+        """
+        uses = find_image_uses(self.api)
+        has_selected = any(is_saved_image(self.config, name) for name in uses)
+        architectures = {node.name: node.architecture for node in NodeView.read_all(self.api)} if has_selected else {}
+        watchdog = Watchdog(float("inf"))  # only to end the programs on the nodes
+
+        def collect(write: Write) -> dict[str, Any]:
+            try:
+                return watchdog.run_here(_ImageCollector(self, uses, architectures, write).collect)
+            except WorkCanceled as error:
+                raise SourceFailed("reading the images was canceled") from error
+
+        with background_stream(collect, watchdog.cancel) as stream:
+            yield stream
+
+
+class _ImageCollector:
+    def __init__(
+        self, source: ImageSource, uses: dict[str, ImageUse], architectures: dict[str, str], write: Write
+    ) -> None:
+        self._config = source.config
+        self._uses = uses
+        self._architectures = architectures
+        self._nodes = {node.name: NodeImages(node) for node in source.nodes}
+        self._archive = ImageArchiveWriter(write)
+        self._saved: dict[str, list[str]] = {}
+        self._not_saved: dict[str, str] = {}
+        self._failed_nodes: dict[str, str] = {}
+        self._has_waited_in_vain = False
+        self._listed: dict[str, dict[str, ListedImage]] = {}
+
+    def collect(self) -> dict[str, Any]:
+        for name, use in sorted(self._uses.items()):
+            self._save(name, use)
+        pinned = {name: node for node, images in self._listed.items() for name in images if images[name].is_pinned}
+        for name, node in sorted(pinned.items()):
+            if "/" in name and name not in self._uses:
+                self._save(name, ImageUse(started={node: ""}))
+        self._archive.close()
+        return ImageDetails(
+            digests={name: sorted(use.digests) for name, use in sorted(self._uses.items()) if use.digests},
+            saved=self._saved,
+            not_saved=self._not_saved,
+            always_pulled=[name for name, use in self._uses.items() if use.is_always_pulled and name in self._saved],
+            warnings=[f"the image {name} is not saved: {reason}" for name, reason in self._not_saved.items()],
+        ).document()
+
+    def _save(self, name: str, use: ImageUse) -> None:
+        """Take the image from one node of each architecture. A tag is most recent where the newest pod is.
+
+        Only containerd says what a name refers to: the owner of a pod can change the name in its spec at any time.
+        """
+        if not is_saved_image(self._config, name):
+            return
+        failures = self._copy(name, sorted(use.started, key=use.started.__getitem__, reverse=True))
+        if not use.is_running and name not in self._saved:
+            failures = self._copy(name, (node for node in self._nodes if self._has_image(node, name)))
+            failures = failures if failures or name in self._saved else ["no node has it"]
+        if failures and use.is_needed and len(self._not_saved) < _MAX_NOT_SAVED:
+            self._not_saved[name] = "; ".join(failures)
+
+    def _copy(self, name: str, nodes: Iterable[str]) -> list[str]:
+        """Return a reason for each architecture whose nodes have all failed."""
+        failures = {}
+        for node in nodes:
+            architecture = self._architectures.get(node, "")
+            if architecture in self._saved.get(name, ()):
+                continue
+            try:
+                content = self._ask(partial(self._connect(node).find_content, name))
+            except SourceFailed as error:
+                failures[architecture] = error.message
+            else:
+                self._archive.add(name, architecture, content, self._nodes[node])
+                self._saved.setdefault(name, []).append(architecture)
+                failures.pop(architecture, None)
+        return list(failures.values())
+
+    def _has_image(self, node: str, name: str) -> bool:
+        with suppress(SourceFailed):
+            is_candidate = node in self._architectures and self._architectures[node] not in self._saved.get(name, ())
+            return is_candidate and name in self._connect(node).images
+        return False
+
+    def _ask(self, query: Callable[[], _T]) -> _T:
+        """Wait for a node or a containerd that restarts, unless one has stayed away: the others may share its fate."""
+        if self._has_waited_in_vain:
+            return query()
+
+        try:
+            return retry(query, while_unreachable(RESTART_SECONDS))
+        except SourceFailed as error:
+            self._has_waited_in_vain |= is_outage(error)
+            raise
+
+    def _connect(self, node: str) -> NodeImages:
+        if node in self._failed_nodes:
+            raise SourceFailed(self._failed_nodes[node])
+        if node not in self._nodes:
+            raise SourceFailed(f"no SSH access configured for node {node}")
+        try:
+            images = self._ask(lambda: self._nodes[node].images)
+        except SourceFailed as error:
+            self._failed_nodes[node] = error.message
+            raise
+        self._listed[node] = images
+        return self._nodes[node]

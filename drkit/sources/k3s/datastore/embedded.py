@@ -1,0 +1,338 @@
+"""Backup of the datastores that live on a k3s server: embedded etcd and SQLite.
+
+A shell script on the node makes a consistent copy, prints a few header lines, streams the copy and removes it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from drkit.cluster.k3s import API_PORT, K3sSettings
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.nodes.datastore_type import ServerInspection, require_bootstrap_key
+from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.common.sqlite_sandbox import query_sqlite
+from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, TeeReader, Write, filter_output
+from drkit.common.text_format import join_host_port
+from drkit.sources.k3s.datastore import etcd_snapshot
+from drkit.sources.k3s.datastore.bbolt import DatabaseInput
+
+_SNAPSHOT_SECONDS = 600.0
+"""Long enough for k3s to write a few gigabytes at low priority."""
+BUSY = "snapshot save already in progress"
+"""From k3s (pkg/etcd/snapshot.go), which takes one snapshot at a time, by default at noon and midnight."""
+NOT_HEALTHY = "etcd is not healthy on this server"
+"""Marks an error that may be transient: after losing a member, etcd elects a new leader."""
+
+# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
+# The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
+# only a finished snapshot can be removed reliably.
+# --etcd-s3=false overrides config.yaml, and the server takes S3 settings only from the request (k3s: withRequest in
+# pkg/etcd/snapshot_handler.go), so the snapshot is not uploaded.
+_ETCD_SCRIPT = """
+directory=$1 metadata=$2 point=$3 unhealthy=$4 database=$5
+shift 5
+umask 077
+name=drkit-$$-$point
+remove() {
+    old=$1
+    shift
+    k3s etcd-snapshot delete --etcd-s3=false "$@" "$old" >/dev/null 2>&1 </dev/null
+    rm -f -- "$directory/$old" "$metadata/$old"
+}
+remove_all() {
+    trap "" TERM HUP INT PIPE
+    for path in "$directory/$name"-*; do
+        if [ -e "$path" ]; then remove "${path##*/}" "$@"; fi
+    done
+}
+command exec 9<"${database%/etcd/*}"
+if flock -n 9; then
+    for path in "$directory"/drkit-[0-9]*-*; do
+        if [ -e "$path" ]; then remove "${path##*/}" "$@"; fi
+    done
+fi
+flock -s 9
+if ! log=$(k3s kubectl --request-timeout=10s get --raw=/readyz/etcd 2>&1 </dev/null); then
+    health=$(curl -fsS -m 10 http://127.0.0.1:2381/health 2>&1 || wget -q -T 10 -O - http://127.0.0.1:2381/health 2>&1)
+    case $health in
+    *'"health":"true"'*) ;;
+    *) printf '%s: %s\\n' "$unhealthy" "$log" >&2; exit 1 ;;
+    esac
+fi
+require_space "$database" "$directory"
+trap 'remove_all "$@"' EXIT
+# A signal may arrive during the EXIT trap, and a plain "exit" would abort the cleanup.
+trap 'remove_all "$@"; exit 143' TERM HUP INT PIPE
+log=$(setsid k3s etcd-snapshot save --name "$name" --etcd-s3=false --etcd-snapshot-compress=false "$@" 2>&1 </dev/null)
+status=$?
+case $log in *"deadline exceeded"* | *Client.Timeout*)
+    # The command gives up after 2 minutes. The server may still be writing.
+    while find "$directory" -name "$name-*.part" -mmin -1 | grep -q .; do sleep 1; done
+    status=0 log="$log (k3s waits 2 minutes for a snapshot: check the disk, or defragment etcd)"
+esac
+file=
+for path in "$directory/$name"-*; do
+    case $path in *.part) ;; *) if [ -f "$path" ]; then file=$path; fi ;; esac
+done
+if [ "$status" -ne 0 ] || [ -z "$file" ]; then
+    printf 'k3s failed to take a snapshot: %s\\n' "$log" >&2
+    if id=$(printf '%s' "$log" | grep -o 'etcd-snapshot error ID [0-9]*'); then
+        journalctl --unit 'k3s*' --since=-5min --output=cat --no-pager 2>/dev/null | grep -F "$id: " | tail -n 1 >&2
+    fi
+    exit 1
+fi
+chmod 600 "$file"
+printf '%s\\n' "$(wc -c <"$file")"
+cat -- "$file"
+"""
+
+_MAX_HEADER_LINE_BYTES = 64 * 1024
+REQUIRE_SPACE = """
+require_space() {
+    if ! [ -f "$1" ]; then return; fi
+    size=$(wc -c <"$1")
+    set -- "$1" $(df -Pk -- "$2" 2>/dev/null | tail -n 1)
+    if [ "${5:-$size}" -lt $((size / 512)) ]; then
+        printf 'a copy of %s (%s MiB) would fill the disk: %s MiB are free\\n' \
+            "$1" $((size / 1048576)) $(($5 / 1024)) >&2
+        exit 1
+    fi
+}
+"""
+"""Shell function ``require_space FILE DIRECTORY``: exits if a copy would use over half of the free space."""
+
+_SQLITE_BACKUP_SECONDS = 1800.0
+_BLOCK = 256 * 1024
+
+SQLITE_QUERIES = (
+    "pragma integrity_check(1)",
+    "select count(*) from kine",
+    "select coalesce(max(id), 0) from kine",
+    (
+        "select coalesce(group_concat(name, ' '), '') from"
+        " (select name, max(id), deleted from kine where name glob '/bootstrap/*' group by name) where deleted = 0"
+    ),
+)
+"""The fingerprint queries, one output line each. Each row is a revision (github.com/k3s-io/kine, pkg/drivers)."""
+
+_SQLITE_BACKUP_PROGRAM = """
+import sqlite3, sys
+source = sqlite3.connect("file:state.db?mode=ro", uri=True, timeout=60)
+copy = sqlite3.connect(sys.argv[1])
+source.backup(copy)
+copy.execute("pragma journal_mode = delete")
+for query in sys.argv[2:]:
+    print(copy.execute(query).fetchone()[0])
+copy.close()
+"""
+
+# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
+_SQLITE_SCRIPT = """
+backup=$1 point=$2
+cd "$3" || exit 1
+shift 3
+umask 077
+exec 9<.
+if flock -n 9; then rm -f -- state.db.drkit-[0-9]*-*; fi
+flock -s 9
+require_space state.db .
+copy=state.db.drkit-$$-$point
+remove() {
+    trap "" TERM HUP INT PIPE
+    rm -f -- "$copy" "$copy-journal" "$copy-wal" "$copy-shm"
+}
+trap remove EXIT
+# A signal may arrive during the EXIT trap, and a plain "exit" would abort the cleanup.
+trap 'remove; exit 143' TERM HUP INT PIPE
+if command -v python3 >/dev/null && python3 -c 'import sqlite3' 2>/dev/null; then
+    facts=$(python3 -c "$backup" "$copy" "$@") || exit 1
+elif command -v sqlite3 >/dev/null; then
+    # Without the read transaction, each write of k3s would restart the copy.
+    sqlite3 -bail state.db '.timeout 60000' 'begin; select count(*) from sqlite_master' ".backup $copy" >/dev/null ||
+        exit 1
+    sqlite3 -bail "$copy" 'pragma journal_mode = delete' >/dev/null || exit 1
+    facts=$(for query; do sqlite3 -bail "$copy" "$query" || exit 1; done) || exit 1
+else
+    echo 'neither python3 with its module sqlite3 nor the command sqlite3 is installed' >&2
+    exit 1
+fi
+printf '%s\\n%s\\n' "$facts" "$(wc -c <"$copy")"
+cat -- "$copy"
+"""
+
+
+def is_busy(message: str) -> bool:
+    """Return whether a snapshot may have failed only because k3s was taking another one.
+
+    k3s answers with an error ID and logs the reason (pkg/util/apierrors.go). An ID whose reason is unknown counts.
+    """
+    return BUSY in message or ("etcd-snapshot error ID" in message and not re.search(r"error ID \d+: ", message))
+
+
+def _server_option(settings: K3sSettings) -> list[str]:
+    """Return ``--etcd-server`` unless its default fits: old versions do not know the option."""
+    host = settings.bind_address
+    if host in {"", "0.0.0.0", "::"}:  # noqa: S104 - nothing is bound
+        host = "127.0.0.1"
+    if (host, settings.supervisor_port) == ("127.0.0.1", API_PORT):
+        return []
+    return [f"--etcd-server=https://{join_host_port(host, settings.supervisor_port)}"]
+
+
+@contextmanager
+def snapshot_embedded_etcd(node: Node, server: ServerInspection, label: str) -> Iterator[FilteredStream]:
+    """Stream a snapshot of the server's etcd. ``label`` becomes part of the temporary file name.
+
+    Raises:
+        SourceFailed: etcd is not healthy, or k3s failed to take the snapshot.
+    """
+    settings = server.settings
+    directory = settings.snapshot_directory or f"{settings.database_directory}/snapshots"
+    options = [f"--data-dir={settings.data_directory}"] if settings.has_custom_data_directory else []
+    options += [f"--etcd-snapshot-dir={directory}"] if settings.snapshot_directory else []
+    options += _server_option(settings)
+    metadata = f"{directory}/../.metadata"
+    database = f"{settings.database_directory}/etcd/member/snap/db"
+    script = REQUIRE_SPACE + _ETCD_SCRIPT
+    argv = ["sh", "-c", script, "sh", directory, metadata, sanitize_label(label), NOT_HEALTHY, database, *options]
+
+    def prepare(output: ProcessOutput) -> Prepared:
+        (size,) = read_header(output, 1, _SNAPSHOT_SECONDS, node.name)
+        return lambda incoming, write: copy_etcd_snapshot(incoming, write, int(size) if size.isdigit() else -1, server)
+
+    with filter_output(node.open(argv), prepare) as stream:
+        yield stream
+
+
+def copy_etcd_snapshot(incoming: DatabaseInput, write: Write, size: int, server: ServerInspection) -> dict[str, Any]:
+    """Copy a snapshot of ``size`` bytes (negative if unknown) to ``write`` and return its fingerprint.
+
+    Raises:
+        SourceFailed: the snapshot is damaged, or cannot be restored with the cluster's token.
+    """
+    reader = _CountingReader(TeeReader(incoming, write))
+    try:
+        fingerprint = asdict(etcd_snapshot.fingerprint_snapshot(reader))
+    except VerificationFailed as error:
+        raise SourceFailed(error.message) from error
+    if size >= 0 and reader.size != size:
+        raise SourceFailed(f"the snapshot has {size} bytes on the node, but {reader.size} were received")
+    require_bootstrap_key(fingerprint["bootstrap"], server)
+    return {**fingerprint, "bootstrap": list(fingerprint["bootstrap"])}
+
+
+class _CountingReader:
+    def __init__(self, source: TeeReader) -> None:
+        self._source = source
+        self.size = 0
+
+    def read(self, size: int) -> bytes:
+        block = self._source.read(size)
+        self.size += len(block)
+        return block
+
+
+def sanitize_label(label: str) -> str:
+    """Return the label in a form that is safe in file names."""
+    return re.sub(r"[^a-z0-9]+", "-", label.lower()).strip("-") or "backup"
+
+
+def read_header(output: ProcessOutput, count: int, timeout: float, node_name: str) -> list[str]:
+    """Read the first ``count`` lines within ``timeout`` seconds, leaving the rest unread.
+
+    Raises:
+        SourceFailed: the program exited early or timed out.
+    """
+    deadline = time.monotonic() + timeout
+    header: list[str] = []
+    line = b""
+    while len(header) < count:
+        if not select.select([output.fileno()], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            raise SourceFailed(
+                f"{node_name}: no output within {timeout:.0f} s", "check whether the datastore is overloaded"
+            )
+        byte = os.read(output.fileno(), 1)
+        if not byte:
+            output.finish()
+            raise SourceFailed(f"{node_name}: the datastore copy has no header")
+        if byte == b"\n":
+            header.append(line.decode(errors="replace"))
+            line = b""
+        elif len(line) < _MAX_HEADER_LINE_BYTES:
+            line += byte
+        else:
+            raise SourceFailed(f"{node_name}: the header of the datastore copy is too long")
+    return header
+
+
+@dataclass(frozen=True)
+class SqliteFingerprint:
+    """The newest revision, row count and bootstrap keys of a SQLite datastore."""
+
+    revision: int
+    rows: int
+    bootstrap: tuple[str, ...]
+
+
+def parse_sqlite_fingerprint(lines: Sequence[str]) -> SqliteFingerprint:
+    """Parse the output of ``SQLITE_QUERIES``.
+
+    Raises:
+        VerificationFailed: the database is damaged, or is not kine's.
+    """
+    integrity, rows, revision, names = lines
+    if integrity != "ok" or not rows.isdecimal() or not revision.isdecimal():
+        raise VerificationFailed(f"the SQLite database is damaged: {integrity}")
+    return SqliteFingerprint(int(revision), int(rows), tuple(sorted(names.split())))
+
+
+def fingerprint_sqlite(source: DatabaseInput, parent: Path) -> SqliteFingerprint:
+    """Return the fingerprint of a database, using a private temporary directory under ``parent``.
+
+    Raises:
+        VerificationFailed: the database is damaged, or is not kine's.
+    """
+    return parse_sqlite_fingerprint(query_sqlite(source, parent, SQLITE_QUERIES))
+
+
+@contextmanager
+def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[FilteredStream]:
+    """Stream an online backup of the server's database. ``label`` becomes part of the temporary file name.
+
+    Raises:
+        SourceFailed: the database cannot be copied, or is damaged.
+    """
+    script = REQUIRE_SPACE + _SQLITE_SCRIPT
+    directory = server.settings.database_directory
+    argv = ["sh", "-c", script, "sh", _SQLITE_BACKUP_PROGRAM, sanitize_label(label), directory, *SQLITE_QUERIES]
+
+    def prepare(output: ProcessOutput) -> Prepared:
+        *results, size = read_header(output, len(SQLITE_QUERIES) + 1, _SQLITE_BACKUP_SECONDS, node.name)
+        try:
+            fingerprint = parse_sqlite_fingerprint(results)
+        except VerificationFailed as error:
+            raise SourceFailed(error.message) from error
+        require_bootstrap_key(fingerprint.bootstrap, server)
+
+        def copy(incoming: PipeReader, write: Write) -> dict[str, Any]:
+            reader = TeeReader(incoming, write)
+            received = 0
+            while block := reader.read(_BLOCK):
+                received += len(block)
+            if str(received) != size.strip():
+                raise SourceFailed(f"the copy has {size} bytes on the node, but {received} were received")
+            return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
+
+        return copy
+
+    with filter_output(node.open(argv), prepare) as stream:
+        yield stream

@@ -1,0 +1,160 @@
+"""Source ``datastore``: the k3s datastore, copied from the first server that can provide it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from tempfile import gettempdir
+from typing import Any
+
+from drkit.cluster.k3s import DatastoreType
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.nodes.datastore_type import ServerInspection, detect_datastore, inspect_server
+from drkit.common.errors import SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.common.waiting import poll
+from drkit.interfaces.source import AnnotatedStream, SourceStream
+from drkit.sources.k3s.datastore.bbolt import DatabaseInput
+from drkit.sources.k3s.datastore.embedded import (
+    NOT_HEALTHY,
+    copy_sqlite,
+    fingerprint_sqlite,
+    is_busy,
+    snapshot_embedded_etcd,
+)
+from drkit.sources.k3s.datastore.etcd_snapshot import fingerprint_snapshot
+from drkit.sources.k3s.datastore.external import dump_postgresql, snapshot_external_etcd
+from drkit.sources.k3s.details import DatastoreDetails
+
+ELECTION_SECONDS = 30.0
+"""How long etcd may be without a leader: an election takes a few seconds, more on a machine that is busy."""
+SNAPSHOT_SECONDS = 600.0
+"""How long to wait while k3s takes and uploads one of its own snapshots."""
+_RETRY_SECONDS = 2.0
+_BLOCK = 256 * 1024
+
+
+@dataclass(frozen=True)
+class ServerFailures:
+    """The error message of each server that failed to provide a copy."""
+
+    messages: tuple[str, ...]
+    transient: bool = field(default=False, kw_only=True)
+    final: bool = field(default=False, kw_only=True)
+
+    @property
+    def retry_seconds(self) -> float:
+        """How long to keep retrying: leader elections and concurrent snapshots are transient."""
+        if any(is_busy(message) for message in self.messages):
+            return SNAPSHOT_SECONDS
+        return ELECTION_SECONDS if any(NOT_HEALTHY in message for message in self.messages) else 0.0
+
+
+@dataclass(frozen=True)
+class DatastoreSource:
+    """The datastore of a cluster.
+
+    Attributes:
+        servers: tried in this order.
+        label: a point id that goes into the names of temporary files on the server.
+        bin_dirs: extra directories to search for PostgreSQL programs.
+        has_etcd_hosts: whether the hosts of an external etcd are backed up too.
+    """
+
+    servers: Sequence[Node]
+    label: str
+    bin_dirs: tuple[Path, ...] = ()
+    name: str = "datastore"
+    kind: str = "datastore"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "datastore"
+    has_etcd_hosts: bool = field(default=False, kw_only=True)
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Start a copy on the first server that can provide one.
+
+        Waits while etcd elects a leader, or k3s takes a snapshot of its own.
+
+        Raises:
+            SourceFailed: every server failed. The message lists the reasons.
+        """
+        started = time.monotonic()
+
+        def is_final(result: SourceStream | ServerFailures) -> bool:
+            return not isinstance(result, ServerFailures) or time.monotonic() - started >= result.retry_seconds
+
+        with ExitStack() as stack:
+            result = poll(
+                lambda: self._try_servers(stack), until=is_final, seconds=SNAPSHOT_SECONDS, interval=_RETRY_SECONDS
+            )
+            if isinstance(result, ServerFailures):
+                has_waited = result.retry_seconds > 0
+                raise SourceFailed(
+                    "\n".join(result.messages),
+                    "check the logs on the servers: journalctl -u k3s",
+                    transient=result.transient,
+                    final=result.final or has_waited,
+                )
+            yield result
+
+    def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:
+        messages: list[str] = []
+        retryable: list[SourceFailed] = []
+        for server in self.servers:
+            try:
+                return stack.enter_context(self._open_on(server))
+            except (SourceFailed, DeadlineExceeded) as error:
+                messages.append(_format_failure(server.name, error))
+                if isinstance(error, SourceFailed) and not error.final:
+                    retryable.append(error)
+        if not messages:
+            raise SourceFailed(
+                "no server is known", "list the servers in cluster.servers, with their addresses", final=True
+            )
+
+        is_transient = any(error.transient for error in retryable)
+        return ServerFailures(tuple(messages), transient=is_transient, final=not retryable)
+
+    @contextmanager
+    def _open_on(self, server: Node) -> Iterator[SourceStream]:
+        inspection = inspect_server(server)
+        kind = detect_datastore(inspection)
+        details: dict[str, Any] = {"datastore": kind.value, "server": server.name, "k3s": inspection.version}
+        if kind is DatastoreType.EXTERNAL_ETCD and not self.has_etcd_hosts:
+            details["warnings"] = ["a restore cannot set up hosts for the external etcd: list them in cluster.etcd"]
+        with self._copy(server, inspection, kind) as stream:
+            yield AnnotatedStream(stream, details)
+
+    def _copy(
+        self, server: Node, inspection: ServerInspection, kind: DatastoreType
+    ) -> AbstractContextManager[SourceStream]:
+        match kind:
+            case DatastoreType.EMBEDDED_ETCD:
+                return snapshot_embedded_etcd(server, inspection, self.label)
+            case DatastoreType.SQLITE:
+                return copy_sqlite(server, inspection, self.label)
+            case DatastoreType.EXTERNAL_ETCD:
+                return snapshot_external_etcd(server, inspection)
+            case DatastoreType.POSTGRESQL:
+                return dump_postgresql(server, inspection, self.bin_dirs)
+
+
+def _format_failure(server: str, error: SourceFailed | DeadlineExceeded) -> str:
+    message = error.message if isinstance(error, SourceFailed) else str(error)
+    hint = f" ({error.hint})" if isinstance(error, SourceFailed) and error.hint else ""
+    return f"{message}{hint}" if server in message else f"{server}: {message}{hint}"
+
+
+def fingerprint_datastore(datastore: DatastoreType, reader: DatabaseInput) -> dict[str, Any]:
+    """Read a copy of etcd or SQLite to its end, and return the details that its content determines."""
+    if datastore is DatastoreType.SQLITE:
+        fingerprint = asdict(fingerprint_sqlite(reader, Path(gettempdir())))
+    else:
+        fingerprint = asdict(fingerprint_snapshot(reader))
+    while reader.read(_BLOCK):
+        pass
+    return DatastoreDetails(**fingerprint).document()

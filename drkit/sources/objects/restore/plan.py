@@ -1,0 +1,113 @@
+"""Planning the restore of Kubernetes objects, and extracting them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from drkit.cluster.kube import fields, restorable
+from drkit.common.errors import NoSuchPoint, VerificationFailed
+from drkit.common.yaml_writer import dump_yaml
+from drkit.interfaces.extraction import ExtractCall
+from drkit.interfaces.restorer import Contents, DescriptorReader, Restorer
+from drkit.sources.objects import partial_manifests, read_export
+from drkit.sources.objects.details import ExportDetails
+from drkit.sources.objects.export import manifest_path
+from drkit.sources.objects.restore.backed_up_objects import object_selectors, read_objects, selected_namespaces
+from drkit.sources.objects.restore.handover_steps import AwaitWorkloadReplicas, ReturnFields
+from drkit.sources.objects.restore.selection import MANIFESTS_SOURCE, parse_selector, select_objects
+from drkit.sources.objects.restore.steps import (
+    ApplyManifests,
+    ApplyPatches,
+    ApplySelectedObjects,
+    RestoreOwners,
+    VerifyObjects,
+)
+from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.request import RestoreMode, RestoreRequest
+from drkit.vault.base import Vault
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.selection import SelectedSource
+
+
+class ObjectRestorer(Restorer):
+    """Applies the exported objects or, in mode ``etcd``, compares the restored datastore with them."""
+
+    rebuilds = RestoreMode.MANIFESTS
+    describes_cluster = True
+    unpacks = True
+
+    def plan(self, draft: PlanDraft) -> None:
+        if draft.mode is not RestoreMode.ETCD:
+            draft.add(RestorePhase.OBJECTS, ApplyManifests() if draft.mode.is_rebuild else _apply_selected(draft))
+            draft.add(RestorePhase.OWNERS, RestoreOwners())
+        if MANIFESTS_SOURCE in draft.sources:
+            draft.add(RestorePhase.HANDOVER, ReturnFields())
+        if not draft.mode.is_rebuild:
+            return
+        patched = [draft.add(RestorePhase.FINAL_STATE, ApplyPatches())] if draft.config.all_patches else []
+        if MANIFESTS_SOURCE in draft.sources:
+            draft.add(RestorePhase.FINAL_STATE, VerifyObjects(), *patched)
+            draft.add(RestorePhase.HANDOVER, AwaitWorkloadReplicas())
+        else:
+            draft.warn(
+                "no manifests were backed up: object counts are not compared, and the next server-side apply may need"
+                " --force-conflicts"
+            )
+
+    def source_selector(self, selector: str) -> str:
+        return selector.partition("/")[0]
+
+    def require_items(self, vaults: Mapping[str, Vault], source: SourceEntry, request: RestoreRequest) -> Contents:
+        selectors = [parse_selector(text) for text in object_selectors(request)]
+        contents = {selector: set[str]() for selector in selectors if not selector.name}
+        for kind, obj in select_objects(read_objects(vaults, source, lambda _: None), selectors):
+            is_selected_namespace = kind.kind == "Namespace" and fields.name(obj) in selected_namespaces(request)
+            if is_selected_namespace and fields.at(obj, "metadata", "deletionTimestamp"):
+                raise NoSuchPoint(f"namespace {fields.name(obj)} was being deleted during the backup")
+            name = f"{kind.kind}/{fields.name(obj)}"
+            if is_selected_namespace or name == "ServiceAccount/default" or restorable.skip_reason(obj, kind):
+                continue
+            for selector, names in contents.items():
+                if selector.matches(kind, obj):
+                    names.add(name)
+        return {str(selector): names for selector, names in contents.items()}
+
+    def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
+        earlier = []
+        for older in partial_manifests.select_earlier(choice, backups.catalog.points, backups.vaults):
+            try:
+                copies = backups.descriptor(older.point).sources
+            except VerificationFailed as error:
+                backups.warnings.append(f"cannot complete the manifests from {older.point.id}: {error.message}")
+            else:
+                earlier += [copy for copy in copies if (copy.name, copy.vault) == (entry.name, older.source.vault)]
+        return partial_manifests.with_earlier(entry, earlier)
+
+    def extract(self, extraction: ExtractCall) -> None:
+        if extraction.items:
+            _extract_selected(extraction)
+            return
+        source = extraction.source
+        earlier = partial_manifests.earlier_files(extraction.vaults, source, extraction.warn)
+        with open_checked(extraction.vault, source) as reader:
+            read_export.extract_export(reader.read, ExportDetails.of(source), extraction.output, earlier)
+
+
+def _extract_selected(extraction: ExtractCall) -> None:
+    objects = read_objects(extraction.vaults, extraction.source, extraction.warn)
+    selected = select_objects(objects, [parse_selector(text) for text in extraction.items])
+    with extraction.directory() as directory:
+        for kind, obj in read_export.restorable_objects(selected):
+            file = directory / manifest_path(kind, fields.namespace(obj), fields.name(obj))
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch(mode=0o600)
+            file.write_text(dump_yaml(obj), encoding="utf-8")
+
+
+def _apply_selected(draft: PlanDraft) -> ApplySelectedObjects:
+    selectors = [str(parse_selector(selector)) for selector in object_selectors(draft.request)]
+    for namespace in selected_namespaces(draft.request):
+        draft.require_own_namespace(namespace)
+        draft.namespaces.append(dict(draft.request.namespaces).get(namespace, namespace))
+    return ApplySelectedObjects(objects=", ".join(selector.partition("/")[2] for selector in selectors))

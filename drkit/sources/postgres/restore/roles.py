@@ -1,0 +1,132 @@
+"""Restoring a server's roles.
+
+In a server that the restore has created, every role becomes what it was, also one that the operator has created first.
+In a server that is in use, an existing role is not redefined, and the report says how it differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import groupby
+from operator import itemgetter
+
+from drkit.cluster.sql.session import SqlSession, try_statement
+from drkit.sources.postgres import roles, system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+from drkit.sources.postgres.load.run import RefusedObject
+from drkit.sources.postgres.restore.load_and_verify import require_complete
+from drkit.sources.postgres.restore.target_database import maintenance_session, retry_on_failover, wait_for_replicas
+
+_ATTEMPTS = 3
+_WITH_PASSWORD = "select rolname from pg_catalog.pg_authid where rolpassword is not null"  # noqa: S105 - a query
+# A role can give its settings any size and any bytes, so only their checksums are read.
+_FACTS = """
+select rolname, 'attribute ' || substr(key, 4), value
+  from (select rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolconnlimit,
+               rolvaliduntil, rolbypassrls from pg_roles) as r, jsonb_each_text(to_jsonb(r))
+union all select rolname, 'setting ' || split_part(setting, '=', 1), md5(setting)
+  from pg_roles, unnest(rolconfig) setting
+union all select pg_get_userbyid(member), 'group ' || pg_get_userbyid(roleid), '' from pg_auth_members"""
+
+
+def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
+    """Return the needed roles that do not exist on the server."""
+
+    def step(server: DatabaseServer, _: int) -> set[str]:
+        with maintenance_session(server) as session:
+            return set(needed) - _list_roles(session)
+
+    return retry_on_failover(destination, step)
+
+
+def create_roles(
+    destination: RestoreDestination,
+    script: str,
+    only: Iterable[str] | None,
+    on_refusal: Callable[[RefusedObject], None] | None = None,
+    warn: Callable[[str], None] = lambda _: None,
+    *,
+    is_new: bool = False,
+) -> list[str]:
+    """Create the missing roles of a globals script and return their names.
+
+    Args:
+        on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
+        warn: receives a message for each existing role that has joined a group, or differs from the backup.
+        is_new: this restore has created the server. An existing role then keeps only its password.
+    """
+    names = None if only is None else set(only)
+
+    def step(server: DatabaseServer, _: int) -> tuple[list[str], list[RefusedObject], list[str]]:
+        with maintenance_session(server) as session:
+            differences = [] if is_new else _describe_differences(session, script, names)
+            session.execute("begin")
+            executed, refused = _define_roles(session, script, names, is_new=is_new)
+            require_complete(server, refused, strict=on_refusal is None)
+            session.execute("commit")
+            wait_for_replicas(session)
+        return executed, refused, [] if is_new else [*roles.describe_joined_groups(executed), *differences]
+
+    executed, refused, warnings = retry_on_failover(destination, step)
+    for warning in warnings:
+        warn(warning)
+    if on_refusal is not None:
+        for item in refused:
+            on_refusal(item)
+    return roles.created_roles(executed)
+
+
+def _define_roles(
+    session: SqlSession, script: str, only: set[str] | None, *, is_new: bool
+) -> tuple[list[str], list[RefusedObject]]:
+    """Return the executed and the refused statements. The operator may be changing the same roles concurrently."""
+    statements: list[str] = []
+    reasons: dict[str, str] = {}
+    for _ in range(_ATTEMPTS):
+        session.execute("rollback and chain")
+        existing = _list_roles(session)
+        statements = roles.missing_role_statements(script, existing, only)
+        if is_new:
+            with_password = {name for (name,) in session.execute(_WITH_PASSWORD)}
+            statements += roles.existing_role_statements(script, existing, existing, keep_passwords=with_password)
+        if not (reasons := _try_statements(session, statements)):
+            break
+    refused = [
+        RefusedObject(what="a role definition", reason=reason, statement=f"{statement};")
+        for statement, reason in reasons.items()
+    ]
+    return [statement for statement in statements if statement not in reasons], refused
+
+
+def _describe_differences(session: SqlSession, script: str, only: set[str] | None) -> list[str]:
+    """Name what the backup would change in existing roles, by a trial that is rolled back. Values may be secret."""
+    existing = _list_roles(session)
+    names = existing if only is None else existing & only
+    session.execute("begin; set local search_path = pg_catalog; set local lock_timeout = '1s'")
+    before = set(map(tuple, session.execute(_FACTS)))
+    _try_statements(session, roles.existing_role_statements(script, existing, names, keep_passwords=names))
+    changed = sorted(set(map(tuple, session.execute(_FACTS))) - before, key=itemgetter(0, 1))
+    session.execute("rollback")
+    return [
+        f"the existing role {role} is left as it is, but differs from the backup: "
+        f"{', '.join(name for _, name, _ in facts)}; its statements are in the globals: drkit extract --into DIR"
+        for role, facts in groupby(changed, itemgetter(0))
+    ]
+
+
+def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
+    """Run statements in the open transaction, and return the reason for each refused one."""
+    reasons = {}
+    for statement in statements:
+        session.execute("savepoint statement")
+        libraries = roles.preloaded_libraries(statement)
+        guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
+        if reason := try_statement(session, guarded):
+            reasons[statement] = reason
+            session.execute("rollback to statement")
+        session.execute("release statement")
+    return reasons
+
+
+def _list_roles(session: SqlSession) -> set[str]:
+    return {str(name) for (name,) in session.execute("select rolname from pg_catalog.pg_roles")}

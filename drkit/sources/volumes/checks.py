@@ -1,0 +1,69 @@
+"""What ``drkit check`` tests for volumes, and what ``drkit init`` installs for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
+from drkit.cluster.kube.api import KubeClient, list_items, rbac_hint
+from drkit.cluster.nodes.base import Node
+from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
+from drkit.common.errors import SourceFailed
+from drkit.config.model import Config
+from drkit.sources.volumes.claims import CLAIMS, ClaimAccess, select_claims
+from drkit.sources.volumes.job import uses_jobs
+from drkit.sources.volumes.node_agent import has_borg, install_borg, require_borg
+from drkit.sources.volumes.source import claim_sources
+
+
+def check_volumes(config: Config, api: KubeClient) -> str:
+    """Locate the selected claims. Access to their nodes has its own checks."""
+    sources = claim_sources(config.volumes, api, lambda _: None)
+    is_required = not all(entry.optional for entry in config.volumes)
+    if is_required and not sources and not select_claims(config.volumes, list_items(api, CLAIMS)):
+        raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
+    return (
+        "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
+        or "no selected claim has a volume yet"
+    )
+
+
+def check_borg(config: Config, api: KubeClient) -> str:
+    """Check that each node with a selected volume can run Borg, from drkit's image or from its own package."""
+    if uses_jobs(api, config):
+        return f"in Jobs with the image {config.volume_job_image}"
+    versions = (f"{node.name} has {require_borg(node)}" for node in _nodes_with_volumes(config, api))
+    return ", ".join(versions) or "no node has a selected volume yet"
+
+
+def offer_borg(config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterator[str]:
+    """Install Borg where a volume needs the node's own package, if the user agrees, and yield what was done."""
+    nodes = [] if uses_jobs(api, config) else _nodes_with_volumes(config, api)
+    missing = [node for node in nodes if not has_borg(node)]
+    names = ", ".join(node.name for node in missing)
+    if missing and ask(f"Volumes are read by Borg on their nodes. Install the package borgbackup on {names}?"):
+        for node in missing:
+            install_borg(node)
+            yield f"installed: Borg {require_borg(node)} on {node.name}"
+
+
+def _nodes_with_volumes(config: Config, api: KubeClient) -> list[Node]:
+    sources = claim_sources(config.volumes, api, lambda _: None)
+    names = {ClaimAccess(api, source.claim, source.node).node_name() for source in sources}
+    # A volume that no pod mounts may be mounted on any node.
+    machines = [machine for machine in cluster_machines(config.cluster, api) if names & {"", machine.name}]
+    return [connect_machine(config.cluster, machine) for machine in machines]
+
+
+def _describe_claim(access: ClaimAccess) -> str:
+    if node := access.node_name():
+        return f"{access} on {node}"
+    namespace = access.claim.namespace
+    required = [replace(permission, namespace=namespace) for permission in load_permissions(VOLUMES_RBAC_FILE)]
+    if missing_permissions(access.api, required):
+        raise SourceFailed(
+            f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
+            rbac_hint(VOLUMES_RBAC_FILE, namespace),
+        )
+    return f"{access} through a temporary pod"

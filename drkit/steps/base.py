@@ -1,0 +1,400 @@
+"""``Step``, the plan that is a graph of steps, and what a running step can use.
+
+To add a step, derive a class from ``Step`` next to its subject, and add it to a phase in that subject's ``Restorer``.
+"""
+
+from __future__ import annotations
+
+import shlex
+import threading
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+from graphlib import CycleError, TopologicalSorter
+from typing import Annotated, Any, ClassVar, TypeVar, cast
+
+from pydantic import PlainSerializer, PlainValidator, computed_field
+
+from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty, UsageError
+from drkit.common.progress import Reporter, Task
+from drkit.common.text_format import shorten
+from drkit.common.values import Value
+from drkit.config.model import Config
+from drkit.config.sections import Target
+from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, PlannedMachine, PlannedSource
+from drkit.steps.recovered_points import RECOVERED
+from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
+from drkit.steps.results import (
+    GivenUp,
+    OldDnsRecord,
+    RecoveredPoints,
+    StepMessage,
+    StepResult,
+    UnrestoredItem,
+    dump_with_class,
+    load_with_class,
+)
+from drkit.vault.base import Vault
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.model import SourceCopies
+
+T = TypeVar("T")
+S = TypeVar("S", bound="Step")
+R = TypeVar("R", bound=StepResult)
+
+PARALLEL_LOADS = 2
+"""Each load needs one core on this machine and one on the server."""
+
+
+class StepCategory(StrEnum):
+    """What a step works on. It determines the step's color in the report, and the order of preflight checks."""
+
+    MACHINES = auto()
+    TRAFFIC = auto()
+    CLUSTER = auto()
+    OBJECTS = auto()
+    DATA = auto()
+    VERIFICATION = auto()
+
+
+@dataclass(frozen=True)
+class ConcurrencyLimit:
+    """The number of steps that may run at the same time, among all steps with this limit."""
+
+    name: str
+    steps: int
+
+
+class Step(Value):
+    """One step of a restore. Its fields are its arguments; they appear in plans, so they must not contain secrets."""
+
+    action: ClassVar[str]
+    title: ClassVar[str]
+    """What the step does, for the user. It may refer to a field as ``{name}``; override ``describe`` for more."""
+    category: ClassVar[StepCategory] = StepCategory.DATA
+    limit: ClassVar[ConcurrencyLimit | None] = None
+    always_run: ClassVar[bool] = False
+    """Repeat the step in every attempt, because its effect may have been reverted since."""
+    previews_preflight: ClassVar[bool] = False
+    """``--plan`` runs ``preflight`` too."""
+    is_essential: ClassVar[bool] = True
+    """Without this step, ``source`` is not restored."""
+    prepares_retry: ClassVar[bool] = False
+    """A later restore of the step's sources needs what it creates, so it gets one try even with ``--give-up``."""
+    retry_options: ClassVar[str] = ""
+    """What a later restore of ``source`` needs, to replace what this step has left half done."""
+    loads_source: ClassVar[bool] = False
+    """After this step, the target has one particular vault's copy of ``source``."""
+    starts_pods: ClassVar[bool] = False
+    """From this step on, the new cluster runs pods."""
+
+    needs: tuple[str, ...] = ()
+    """The ids of the steps that must finish first."""
+    awaits: tuple[str, ...] = ()
+    """Further such steps. While background loads are unfinished, ``reason_to_wait`` decides whether they matter."""
+    source: str = ""
+    """The source that the step reads, if any."""
+
+    @property
+    def subject(self) -> str:
+        """What tells this step from the others with the same action."""
+        return ""
+
+    @property
+    def id(self) -> str:
+        return f"{self.action} {self.subject}".strip()
+
+    def describe(self) -> str:
+        return self.title.format_map(vars(self))
+
+    @property
+    def can_be_given_up(self) -> bool:
+        """Whether the restore can end without this step; ``drkit.steps.give_up`` says when it does."""
+        return bool(self.source) and self.category in {StepCategory.DATA, StepCategory.VERIFICATION}
+
+    def sources_at_stake(self, plan: RestorePlan) -> tuple[str, ...]:  # noqa: ARG002 - for subclasses
+        """Return the sources that are not restored if this step is given up."""
+        return (self.source,) if self.source and self.is_essential else ()
+
+    def is_only_for(self, sources: Collection[str], plan: RestorePlan) -> bool:
+        """Return whether a restore that gives up these sources does not need this step."""
+        return self.can_be_given_up and all(name in sources for name in self.sources_at_stake(plan) or (self.source,))
+
+    def is_skipped(self, context: RestoreContext) -> bool:
+        """Return whether earlier steps have left this one nothing to do."""
+        return self.is_only_for(context.given_up, context.plan)
+
+    def reason_to_wait(self, call: StepCall) -> str:  # noqa: ARG002 - for subclasses
+        """Return why the step cannot start before the steps that it ``awaits``; empty if it can. Change nothing."""
+        return "it needs all data"
+
+    def data_location(self, context: RestoreContext) -> DataLocation | None:  # noqa: ARG002 - for subclasses
+        """Return where workloads find what this step loads."""
+        return None
+
+    def list_changes(self, context: RestoreContext) -> Iterable[PlannedChange]:  # noqa: ARG002 - for subclasses
+        """Look at the live target, and return what the step would change in an undo. Raise what would stop it."""
+        return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
+
+    def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Keep applications from writing to what an undo overwrites. It asks before and after it has saved that."""
+        return nullcontext()
+
+    @classmethod
+    def check(cls, context: RestoreContext) -> None:
+        """Check what needs neither the target nor its secrets. ``--plan``, ``status`` and ``check`` ask this too."""
+
+    @classmethod
+    def prefetch(cls, context: RestoreContext) -> None:
+        """Read small archives in the background, while the preflight checks run."""
+
+    @classmethod
+    def preflight(cls, context: RestoreContext) -> None:
+        """Check the target for the plan's steps of this class, at the start of each attempt. Change nothing."""
+
+    @abstractmethod
+    def run(self, call: StepCall) -> StepResult | None:
+        """Do the work. It must be idempotent: it is repeated after a transient error, and by ``--resume``."""
+
+
+class RecoveryStep(Step):
+    """A step that creates recovery points on this machine. The rest of the plan is made again once it is done."""
+
+    @abstractmethod
+    def preview(self, context: RestoreContext) -> list[str]:
+        """Return what the step would do, for ``--plan``."""
+
+    @abstractmethod
+    def run(self, call: StepCall) -> RecoveredPoints: ...
+
+
+def _dump_step(step: Step) -> dict[str, Any]:
+    return {"id": step.id, "action": step.action, "title": step.describe(), **dump_with_class(step)}
+
+
+def sort_steps(steps: Sequence[Step]) -> list[Step]:
+    """Return the steps, each after those that it needs or awaits.
+
+    Raises:
+        ValueError: an id is duplicate or unknown, or the dependencies have a cycle.
+    """
+    by_id = {step.id: step for step in steps}
+    if duplicates := [name for name, count in Counter(step.id for step in steps).items() if count > 1]:
+        raise ValueError(f"steps with the same id: {', '.join(sorted(duplicates))}")
+    earlier = {step.id: step.needs + step.awaits for step in steps}
+    if unknown := {need for needs in earlier.values() for need in needs} - by_id.keys():
+        raise ValueError(f"unknown dependencies: {', '.join(sorted(unknown))}")
+    try:
+        return [by_id[name] for name in TopologicalSorter(earlier).static_order()]
+    except CycleError as error:
+        raise ValueError(f"dependency cycle: {', '.join(sorted(set(error.args[1])))}") from error
+
+
+class RestorePlan(Value):
+    """The steps of a restore. The same backups, target and request always produce the same plan."""
+
+    cluster: str
+    """The name of the backed-up cluster. Two setups on one machine may give their targets the same name."""
+    request: RestoreRequest
+    mode: RestoreMode = RestoreMode.DATABASES
+    steps: tuple[Annotated[Step, PlainValidator(load_with_class), PlainSerializer(_dump_step)], ...] = ()
+    """``needs`` and ``awaits`` determine when a step runs. Among steps that share a limit, this order does."""
+    background: tuple[str, ...] = ()
+    """The ids of the steps that hold back only what uses their data."""
+    sources: tuple[PlannedSource, ...] = ()
+    machines: tuple[PlannedMachine, ...] = ()
+    """The nodes. All others join the first one."""
+    etcd_members: tuple[PlannedMachine, ...] = ()
+    """The hosts of an external etcd. Some may be nodes."""
+    namespaces: tuple[str, ...] = ()
+    """The namespaces of a running cluster that get objects."""
+    pending: PendingData = PendingData()
+    is_provisional: bool = False
+    """The plan's recovery steps have not run yet. Nothing else runs until then."""
+    losses: tuple[str, ...] = ()
+    """The reasons why the plan needs ``--accept-data-loss``."""
+    choices: tuple[str, ...] = ()
+    """How the user can avoid those losses."""
+    overwrites: tuple[str, ...] = ()
+    """The sources that replace data which may be newer than the backup."""
+    skipped: tuple[str, ...] = ()
+    """The requested sources that no step can load. They count as unverified."""
+    warnings: tuple[str, ...] = ()
+    risks: tuple[str, ...] = ()
+    """Warnings that matter only before the restore, and stay out of its report."""
+    notes: tuple[str, ...] = ()
+    """Explanations for ``--plan`` that need no action."""
+
+    @computed_field  # type: ignore[prop-decorator]  # mypy does not support it
+    @property
+    def target(self) -> str:
+        return self.request.target
+
+    @property
+    def all_machines(self) -> tuple[PlannedMachine, ...]:
+        return tuple(dict.fromkeys((*self.machines, *self.etcd_members)))
+
+    @property
+    def takes_over(self) -> bool:
+        """Whether the new cluster replaces the one that was backed up."""
+        return self.mode.is_rebuild and not self.request.is_rehearsal
+
+    @property
+    def accepts_further_loss(self) -> bool:
+        """Whether a step may accept a loss that the plan could not foresee.
+
+        If the plan itself needs ``--accept-data-loss``, the user gave the option for that, and has to give it again.
+        """
+        return self.request.accept_failures or (self.request.accept_data_loss and not self.losses)
+
+    @property
+    def recovery_steps(self) -> list[RecoveryStep]:
+        return [step for step in self.steps if isinstance(step, RecoveryStep)]
+
+    def can_resume_after(self, error: DrkitError) -> bool:
+        """Return whether ``--resume`` can help. In a running cluster, these errors need another point or option."""
+        return self.mode is not RestoreMode.PARTIAL or not isinstance(error, NoSuchPoint | TargetNotEmpty | UsageError)
+
+    def steps_of(self, step_class: type[S]) -> list[S]:
+        return [step for step in self.steps if isinstance(step, step_class)]
+
+    def after(self, first: Sequence[Step]) -> RestorePlan:
+        """Return the plan with steps in front of all others."""
+        needs = tuple(step.id for step in first)
+        return self.replace(steps=(*first, *(step.replace(needs=step.needs or needs) for step in self.steps)))
+
+    def point_of(self, source: str) -> str:
+        return next((planned.point for planned in self.sources if planned.source == source), LATEST)
+
+
+@dataclass(kw_only=True)
+class RestoreContext:
+    """What all steps of one attempt share."""
+
+    plan: RestorePlan
+    config: Config
+    vaults: Mapping[str, Vault]
+    catalog: Catalog
+    sources: SourceCopies
+    """The sources that the plan reads. Look one up each time: after a read error, another vault's copy is in use."""
+    topology: Mapping[str, Any]
+    reporter: Reporter
+    stack: ExitStack
+    """Closes connections and temporary files at the end of the attempt."""
+    restore_id: str = ""
+    """It labels the created resources, and is the same in each attempt."""
+    started: frozenset[str] = frozenset()
+    """The ids of the steps that earlier attempts started."""
+    stopped: frozenset[str] = frozenset()
+    """Those of them that last ended by a signal, a kill or their deadline."""
+    results: Mapping[str, StepResult] = field(default_factory=dict)
+    """The results of the completed steps, by id."""
+    _shared: dict[object, Any] = field(default_factory=dict, init=False)
+    _lock: threading.RLock = field(default_factory=threading.RLock, init=False)
+
+    @property
+    def request(self) -> RestoreRequest:
+        return self.plan.request
+
+    @property
+    def target(self) -> Target:
+        return self.request.target_in(self.config)
+
+    @property
+    def given_up(self) -> set[str]:
+        """The sources that the restore goes on without."""
+        return {source for result in self.results_of(GivenUp) for source in result.sources}
+
+    def shared(self, create: Callable[[RestoreContext], T]) -> T:
+        """Return the attempt's one instance of something that several steps use, such as a connection."""
+        with self._lock:
+            if create not in self._shared:
+                self._shared[create] = create(self)
+            return cast("T", self._shared[create])
+
+    def results_of(self, result_class: type[R]) -> list[R]:
+        return [result for result in self.results.values() if isinstance(result, result_class)]
+
+    def data_locations(self) -> dict[str, DataLocation]:
+        """Return where workloads find each source that the plan loads."""
+        return {step.source: place for step in self.plan.steps if (place := step.data_location(self))}
+
+    def loading(self) -> dict[str, DataLocation]:
+        """Return where workloads find each source whose background load is neither done nor given up."""
+        unfinished = set(self.plan.background) - self.results.keys()
+        steps = (step for step in self.plan.steps if step.id in unfinished)
+        return {step.source: step.data_location(self) or DataLocation() for step in steps}
+
+    def retry_command(self, source: str) -> str:
+        """Return the command that restores one of the plan's sources into the cluster once it runs."""
+        point = self.plan.point_of(source)
+        time = "" if point == LATEST else f" --point {point}"
+        if self.sources[source].vault == RECOVERED:  # no vault lists such a point
+            time = f" --at {self.request.at.isoformat()}" if self.request.at else ""
+        if self.request.is_undo:
+            return self._undo_command(source) + time
+        renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
+        return f"drkit restore --to {self.plan.target}{time} --only {shlex.quote(source)}{renames}"
+
+    def _undo_command(self, source: str) -> str:
+        names = [f"{source}:{path}" for path in self.request.paths] or [source]
+        return shlex.join(
+            ["drkit", "undo", *names, *(("--as", self.request.new_name) if self.request.new_name else ())]
+        )
+
+
+@dataclass(kw_only=True)
+class StepCall:
+    """One run of a step. Its messages go to the journal at once, so they reach the report even after a kill."""
+
+    step: Step
+    context: RestoreContext
+    is_retry: bool
+    """The step was started before, and any part of it may already be done."""
+    task: Task
+    """Receives the progress in bytes."""
+    record: Callable[[StepMessage], None]
+    unrestored: list[UnrestoredItem] = field(default_factory=list)
+
+    @property
+    def source(self) -> SourceEntry:
+        return self.context.sources[self.step.source]
+
+    @property
+    def vault(self) -> Vault:
+        return self.context.vaults[self.source.vault]
+
+    @property
+    def inputs(self) -> list[StepResult]:
+        """The results of the steps that this one needs."""
+        return [self.context.results[need] for need in self.step.needs]
+
+    def warn(self, text: str) -> None:
+        """Report something that could not be restored exactly, without failing the step."""
+        self.record(StepMessage(step=self.step.id, message_type="warning", value=text))
+
+    def note(self, text: str) -> None:
+        """Add a note to the report."""
+        self.record(StepMessage(step=self.step.id, message_type="note", value=text))
+
+    def reissue(self, text: str) -> None:
+        """Report an external credential or setting that the user has to reissue or update."""
+        self.record(StepMessage(step=self.step.id, message_type="reissue", value=text))
+
+    def record_old_dns(self, record: OldDnsRecord) -> None:
+        """Record a DNS record before changing it, for rollback. The first call per name and type wins."""
+        self.record(StepMessage(step=self.step.id, message_type="old-record", value=record))
+
+    def partial(self, what: str, *, reason: str, retry: str) -> None:
+        """Name an item that was not restored. Dependent steps still run, and the restore exits with 3.
+
+        Items are recorded when the step completes, so a step that runs again has to name them again.
+
+        Args:
+            retry: the command or action that restores the item once the cause is fixed.
+        """
+        self.unrestored.append(UnrestoredItem(step=self.step.id, what=what, reason=shorten(reason), retry=retry))

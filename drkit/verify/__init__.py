@@ -1,0 +1,1 @@
+"""Verification: read or restore the backups, and record what could be recovered."""

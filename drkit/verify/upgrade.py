@@ -1,0 +1,65 @@
+"""``drkit verify --deep --postgres N``: load the backups into another major version, and name what does not survive.
+
+That says nothing about the backups themselves, so nothing is recorded, and ``drkit status`` does not change.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from pydantic import computed_field
+
+from drkit.common.errors import NoSuchPoint, PreflightFailed, SourceFailed
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
+from drkit.common.values import Value
+from drkit.interfaces.finding_log import FindingLog
+from drkit.interfaces.source_kind import VerifyCall
+from drkit.interfaces.trial_restore import is_unrestored, try_restore
+from drkit.sources.kinds import kind_of
+from drkit.vault.points.catalog import open_descriptor
+from drkit.vault.points.selection import SelectedSource
+from drkit.vault.site import Site
+from drkit.verify.run import VerifyRequest, find_point, select_sources
+
+
+class UpgradeVerification(Value):
+    """At least one finding for each source: an error for what would not survive, ``skipped`` if it was not tested."""
+
+    postgres: int
+    findings: list[Finding]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def exit_code(self) -> int:
+        if any(finding.is_failure for finding in self.findings):
+            return SourceFailed.exit_code
+        return PreflightFailed.exit_code if any(map(is_unrestored, self.findings)) else 0
+
+
+def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Reporter) -> UpgradeVerification:
+    """Load each selected PostgreSQL source into a scratch server of this major version.
+
+    Raises:
+        NoSuchPoint: there is no backup of PostgreSQL.
+        DrkitError: an archive cannot be read.
+    """
+    catalog, vaults, _ = site.list_backups(request.from_vault)
+    site = site.reading_from(vaults)
+    log = FindingLog()
+    for choice in select_sources(site, catalog, find_point(catalog, request), reporter).chosen:
+        if kind_of(choice.source).follows_postgres:
+            log.add(choice.source.name, _try_source(site, choice, major, reporter))
+    if not log.items:
+        raise NoSuchPoint("--postgres: there is no backup of a PostgreSQL database", "create one: drkit backup")
+    return UpgradeVerification(postgres=major, findings=log.items)
+
+
+def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Reporter) -> list[Finding]:
+    descriptor = open_descriptor(choice.point, site.vaults, site.verifier)
+    entry = next(entry for entry in descriptor.sources if entry.location == choice.source.location)
+    with reporter.task(f"loading {entry.name} into PostgreSQL {major}") as task:
+        vault = site.vaults[entry.vault]
+        config = site.config
+        call = VerifyCall(entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=reporter, task=task)
+        return try_restore(partial(kind_of(entry).verify_upgrade, call, major), config.stall_seconds(entry.size))

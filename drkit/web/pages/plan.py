@@ -1,0 +1,131 @@
+"""Restore: what can be chosen, the plan for a choice, and the command that carries it out. Nothing is restored here."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import ClassVar
+
+from drkit.browse.read_backup import find_backup, read_backup
+from drkit.common.clock import SystemClock, format_timestamp
+from drkit.common.config_location import config_candidates
+from drkit.common.errors import DrkitError, UsageError
+from drkit.common.findings import Finding
+from drkit.common.text_format import printable
+from drkit.common.values import Timestamp, Value
+from drkit.config.sections import LIVE_TARGET
+from drkit.restore.extract_files import preview_table
+from drkit.restore.run import preview_restore
+from drkit.restore.undo_run import UndoPreview, preview_undo, selects_table
+from drkit.sources.kinds import kind_of
+from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.request import LATEST, RestoreRequest, TableRequest
+from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
+from drkit.web.pages.browse import has_tables, list_backups
+
+_MAX_TABLES = 1000
+_MAX_STEM_LENGTH = 40
+
+
+class RestoreChoices(Value):
+    """The sources, the targets, and the summary of each table of the chosen source by its full name."""
+
+    sources: tuple[str, ...]
+    targets: tuple[str, ...]
+    tables: dict[str, str] = {}
+
+
+class ListChoices(ConsoleRequest[RestoreChoices]):
+    """What the form of a restore offers. ``source`` may be any text."""
+
+    activity: ClassVar = "Reading the vaults"
+
+    source: Name = ""
+
+    def answer(self, call: ConsoleCall) -> RestoreChoices:
+        site = call.site()
+        catalog = site.read_catalog()
+        sources = {backup.source.name: backup.source for backup in list_backups(catalog, LATEST)}
+        names = sorted(name for name, source in sources.items() if not kind_of(source).restorer.needs_rebuild)
+        choices = RestoreChoices(sources=tuple(names), targets=tuple(site.config.targets))
+        if self.source not in sources or not has_tables(sources[self.source]):
+            return choices
+        backup = find_backup(catalog, LATEST, self.source)
+        tables = read_backup(site, backup, kind_of(backup.source).list_items, call.reporter)
+        return choices.replace(tables={name: tables[name].summary for name in sorted(tables)[:_MAX_TABLES]})
+
+
+class PlannedRestore(Value):
+    """A command, and what it would do. With ``refusals`` it would stop before it changes anything."""
+
+    command: str
+    sources: tuple[PlannedSource, ...] = ()
+    steps: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    refusals: tuple[Finding, ...] = ()
+
+
+class PlanRestore(ConsoleRequest[PlannedRestore]):
+    """``drkit restore --plan`` for a target, or without one ``drkit undo --plan``. An empty ``name`` is everything."""
+
+    activity: ClassVar = "Reading the backups to make the plan"
+
+    name: Name = ""
+    at: Timestamp | None = None
+    point: Name = LATEST
+    target: Name = ""
+
+    def answer(self, call: ConsoleCall) -> PlannedRestore:
+        if not (self.name or self.target):
+            raise UsageError("nothing was chosen", "name what to restore, or choose a target to restore everything")
+        site = call.site()
+        request = RestoreRequest(target=self.target, only=(self.name,) * bool(self.name), at=self.at, point=self.point)
+        table = None
+        if selects_table(site, request):
+            table = TableRequest(table="", new_name=new_table_name(self.name, self.at or SystemClock().now()))
+        planned = PlannedRestore(command=format_command(self._arguments(table), call.file))
+        try:
+            if table:
+                return _with_changes(planned, preview_table(site, request, table, call.reporter))
+            if not self.target:
+                undo = request.replace(target=LIVE_TARGET, is_undo=True)
+                return _with_changes(planned, preview_undo(site, undo, call.reporter))
+            plan = preview_restore(site, request, call.reporter)
+        except DrkitError as error:  # the command may work on the user's machine, which has other permissions
+            return planned.replace(refusals=(Finding.from_error(error),))
+        steps = tuple(f"{step.id}: {step.describe()}" for step in plan.steps)
+        warnings = (*plan.warnings, *plan.notes)
+        return planned.replace(sources=plan.sources, steps=steps, warnings=warnings, refusals=plan.refusals)
+
+    def _arguments(self, table: TableRequest | None) -> list[str]:
+        if any(text.startswith("-") or printable(text) != text for text in (self.name, self.point, self.target)):
+            raise UsageError("a name starts with a dash or has control characters", "choose the item under Browse")
+        options = {
+            "--to": self.target,
+            "--only": self.name if self.target else "",
+            "--as": table.new_name if table else "",
+            "--at": format_timestamp(self.at) if self.at else "",
+            "--point": "" if self.point == LATEST else self.point,
+        }
+        command = ["restore-table" if table else "restore"] if self.target else ["undo", self.name]
+        return [*command, *(word for option, value in options.items() if value for word in (option, value))]
+
+
+def new_table_name(selector: str, at: datetime) -> str:
+    """Return a name such as ``orders_20260301_1429`` for the copy of a table. The time is in UTC."""
+    stem = re.sub(r"[^a-z0-9]+", "_", selector.rpartition(":")[2].rpartition(".")[2].lower()).strip("_")
+    return f"{stem[:_MAX_STEM_LENGTH] if stem[:1].isalpha() else 'restored'}_{at:%Y%m%d_%H%M}"
+
+
+def format_command(arguments: Sequence[str], file: Path) -> str:
+    """Return a command line for a POSIX shell that works in any directory."""
+    is_default = file in (path.resolve() for path in config_candidates() if path.is_absolute())
+    return shlex.join(["drkit", *arguments, *(() if is_default else ("--config", str(file)))])
+
+
+def _with_changes(planned: PlannedRestore, preview: UndoPreview) -> PlannedRestore:
+    steps = tuple(change.description for change in preview.changes)
+    return planned.replace(sources=preview.sources, steps=steps, warnings=preview.warnings)

@@ -1,0 +1,71 @@
+"""The pages that a command can also write with ``--html``: the overview, the audit and the runbooks."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from drkit.audit.history import AuditHistory, read_audit_history, record_audit
+from drkit.audit.run import audit
+from drkit.audit.runbook_pages import FilledPage, list_runbooks, read_runbook
+from drkit.common.errors import DrkitError
+from drkit.common.findings import Finding
+from drkit.common.values import Value
+from drkit.service.monitor.cluster_status import ClusterStatus
+from drkit.service.read_status import read_status
+from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
+
+
+class ShowStatus(ConsoleRequest[ClusterStatus]):
+    """``drkit status``. A vault that does not answer is among its findings."""
+
+    activity: ClassVar = "Reading the vaults"
+
+    def answer(self, call: ConsoleCall) -> ClusterStatus:
+        return read_status(call.site(), call.reporter)[0]
+
+
+class AuditAnswer(Value):
+    """The audits, and the reason if the last one is not new."""
+
+    history: AuditHistory
+    problem: Finding | None = None
+
+
+class ShowAudit(ConsoleRequest[AuditAnswer]):
+    """``drkit audit``, or the last one if the cluster cannot be reached."""
+
+    activity: ClassVar = "Auditing the cluster"
+    max_age: ClassVar = 300.0
+
+    def answer(self, call: ConsoleCall) -> AuditAnswer:
+        site = call.site()
+        try:
+            return AuditAnswer(history=record_audit(audit(site)))
+        except DrkitError as error:
+            if (history := read_audit_history(site.config.cluster.name)) is None:
+                raise
+            return AuditAnswer(history=history, problem=Finding.from_error(error))
+
+
+class RunbookTitles(Value):
+    """The title of each runbook, by situation."""
+
+    titles: dict[str, str]
+
+
+class ListRunbooks(ConsoleRequest[RunbookTitles]):
+    """``drkit runbook``."""
+
+    def answer(self, _call: ConsoleCall) -> RunbookTitles:
+        return RunbookTitles(titles={page.situation: page.title for page in list_runbooks().situations})
+
+
+class ShowRunbook(ConsoleRequest[FilledPage]):
+    """``drkit runbook SITUATION``."""
+
+    activity: ClassVar = "Reading your names from the vaults"
+
+    situation: Name
+
+    def answer(self, call: ConsoleCall) -> FilledPage:
+        return read_runbook(self.situation, call.file)

@@ -1,0 +1,22 @@
+"""The argument of the web process, which ``drkit web`` and the Helm chart write."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from pydantic import Field
+
+from drkit.common.values import Value
+from drkit.config.web_section import WebConfig
+
+
+class ServerSettings(Value):
+    """All that the web process knows of the configuration."""
+
+    cluster: str
+    directory: Path
+    web: WebConfig = WebConfig()
+    has_own_container: bool = False
+    started: float = Field(default_factory=time.time)
+    """When the process started, in Unix time. It adds this itself."""

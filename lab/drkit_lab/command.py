@@ -1,0 +1,323 @@
+"""``drkit lab``: up, status, down, balancer, shell, lose, rehearse."""
+
+from __future__ import annotations
+
+import shlex
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from drkit.cli.common import (
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_line,
+    print_lines,
+    print_table,
+    reporter,
+    show_json,
+)
+from drkit.common.errors import DrkitError, PreflightFailed, UsageError
+from drkit_lab.k3s.released import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
+from drkit_lab.topology import LAB_VARIABLE, MAX_AGENTS, MAX_SERVERS, LabDatastore, LabSpec
+
+NameOption = Annotated[str, typer.Option("--name", help="Name of the lab. Several labs can run at the same time.")]
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(14, 16), no_args_is_help=True)
+    group.callback()(lab)
+    group.command("up", epilog=exit_codes_help(14, 16))(up)
+    group.command("status", epilog=exit_codes_help(16))(status)
+    group.command("down", epilog=exit_codes_help(16))(down)
+    group.command("balancer", epilog=exit_codes_help(16))(balancer)
+    group.command("shell", epilog=exit_codes_help(16))(shell)
+    group.command("lose", epilog=exit_codes_help(16))(lose)
+    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
+    app.add_typer(group, name="lab", rich_help_panel="Rehearse")
+
+
+def lab() -> None:
+    """Run a practice cluster in local containers.
+
+    Needs a Docker engine, but no configuration.
+    """
+
+
+@handle_errors
+def up(
+    name: NameOption = "lab",
+    servers: Annotated[int, typer.Option(help=f"Number of control plane nodes, 1 to {MAX_SERVERS}.")] = 1,
+    agents: Annotated[int, typer.Option(help=f"Number of worker nodes, 0 to {MAX_AGENTS}.")] = 2,
+    datastore: Annotated[LabDatastore, typer.Option(help="Type of the k3s datastore.")] = LabDatastore.ETCD,
+    k3s: Annotated[
+        Path | None,
+        typer.Option(
+            "--k3s",
+            envvar=BINARY_VARIABLE,
+            help="A k3s release binary for the nodes to run. Default: the image rancher/k3s, or else a stand-in.",
+        ),
+    ] = None,
+    k3s_images: Annotated[
+        Path | None,
+        typer.Option(
+            "--k3s-images",
+            envvar=IMAGES_VARIABLE,
+            help="The k3s air-gap archive (k3s-airgap-images-….tar.zst), for use without a registry.",
+        ),
+    ] = None,
+    disk: Annotated[int, typer.Option(help="Disk space for k3s per node in GiB. 0 means no limit.")] = 0,
+    workload: Annotated[
+        bool, typer.Option("--workload", help="Deploy a sample workload: PostgreSQL, PgBouncer, a web application.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a lab, or restart it after a reboot.
+
+    Images are pulled or built on first use. A new lab runs k3s, CloudNativePG and Traefik if their images can be
+    pulled, and stand-ins otherwise. Set DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
+    With DRKIT_LAB_REAL=1, the command fails instead of using a stand-in.
+    """
+    release = load_custom_k3s(k3s, k3s_images)
+    spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, disk)
+
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import lifecycle
+    from drkit_lab.status import collect_status
+
+    try:
+        with reporter() as progress:
+            lifecycle.up(client, spec, progress, k3s=release, workload=workload)
+    except DrkitError as error:
+        error.hint = error.hint or f"run the same command again to resume; to start over: drkit lab down --name {name}"
+        raise
+    _print_status(collect_status(client, name), as_json=as_json)
+
+
+@handle_errors
+def status(name: NameOption = "lab", as_json: JsonOption = False) -> None:
+    """Show a lab's nodes, addresses and configuration files."""
+    spec = LabSpec(name)
+
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab.status import collect_status
+
+    _print_status(collect_status(client, spec.name), as_json=as_json)
+
+
+@handle_errors
+def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
+    """Remove a lab's containers, network, volumes and files.
+
+    Images are kept for the next lab.
+    """
+    spec = LabSpec(name)
+
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import containers, lifecycle
+
+    with reporter() as progress:
+        removed = lifecycle.down(client, spec.name, progress)
+    if as_json:
+        show_json({"name": spec.name, "removed": removed})
+    else:
+        print_line(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
+        if not removed and (others := containers.list_labs(client)):
+            print_lines([f"existing labs: {', '.join(others)}", f"to remove one: drkit lab down --name {others[0]}"])
+
+
+@handle_errors
+def balancer(
+    name: NameOption = "lab",
+    interval: Annotated[int, typer.Option(help="Seconds between two checks of a target, at least 3.")] = 15,
+    timeout: Annotated[int, typer.Option(help="Timeout of a check in seconds, at most the interval.")] = 10,
+    retries: Annotated[int, typer.Option(help="Consecutive results needed to change a target's state.")] = 3,
+    as_json: JsonOption = False,
+) -> None:
+    """Configure the health check of the lab's load balancer.
+
+    The defaults are those of the reference cluster.
+    """
+    from drkit_lab.routing_config import HaproxyCheck
+
+    try:
+        check = HaproxyCheck(interval, timeout, retries)
+    except ValueError as error:
+        raise UsageError(f"Hetzner does not support this health check: {error}") from error
+
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import containers, running
+    from drkit_lab.topology import ContainerRole
+
+    layout = containers.find_lab(client, name)
+    container = None if layout is None else containers.find_container(client, layout.first(ContainerRole.BALANCER).name)
+    if container is None:
+        raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
+    running.set_health_check(container, check)
+    if as_json:
+        show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
+    else:
+        print_line(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
+
+
+@handle_errors
+def shell(name: NameOption = "lab", as_json: JsonOption = False) -> None:
+    """Open a shell in which the lab is your Hetzner project.
+
+    The runbooks work there as written: drkit restore --to new-cluster creates containers as servers.
+    """
+    from drkit.common.progress import PlainReporter
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import practice
+
+    code = practice.run_shell(client, LabSpec(name).name, PlainReporter())
+    if as_json:
+        show_json({"name": name, "exit_code": code})
+    raise typer.Exit(code)
+
+
+@handle_errors
+def lose(
+    name: Annotated[str, typer.Option("--name", envvar=LAB_VARIABLE, help="Name of the lab.")] = "lab",
+    as_json: JsonOption = False,
+) -> None:
+    """Delete every server of a lab, to practice a restore.
+
+    The Storage Box, the load balancer and the DNS server stay.
+    """
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab import practice
+
+    with reporter() as progress:
+        deleted = practice.lose_servers(client, LabSpec(name).name, progress)
+    if as_json:
+        show_json({"name": name, "deleted": deleted})
+    else:
+        print_lines([f"lab {name}: deleted {', '.join(deleted) or 'nothing'}", "next: drkit runbook every-server-lost"])
+
+
+class RehearsalDrill(StrEnum):
+    """A drill that destroys the cluster."""
+
+    DATABASE_LOST = "database-lost-to-the-minute"
+
+
+class RehearsalMode(StrEnum):
+    """The restore mode of a rehearsal."""
+
+    ETCD = "etcd"
+    MANIFESTS = "manifests"
+
+
+@handle_errors
+def run_rehearsal(
+    drill: Annotated[
+        RehearsalDrill | None,
+        typer.Argument(help="Archive the WAL under load. Exit with 21 if more than the last minute is lost."),
+    ] = None,
+    name: NameOption = "rehearsal",
+    mode: Annotated[
+        RehearsalMode, typer.Option(help="Keep the cluster's identity (etcd), or create a new one (manifests).")
+    ] = RehearsalMode.ETCD,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the lab and the restored cluster afterwards.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a lab, back it up, destroy it and restore it.
+
+    The restore uses a stand-in for Hetzner's API that creates containers as servers.
+    """
+    spec = LabSpec(name)
+
+    from drkit_lab import docker_engine
+
+    client = docker_engine.connect()
+
+    from drkit_lab.rehearse import rehearse
+
+    with reporter() as progress:
+        document = rehearse(client, spec, mode.value, progress, keep=keep, under_load=drill is not None)
+    if as_json:
+        show_json(document)
+    else:
+        _print_rehearsal(document)
+    if drill and not document["writes"]["rpo_met"]:
+        raise typer.Exit(21)
+
+
+def _print_rehearsal(document: dict[str, Any]) -> None:
+    from drkit.restore.report_output import describe_match
+
+    verdict = describe_match(document["compared"])
+    if differing := document["differing_objects"]:
+        verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"
+    print_line(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")
+    for host, site in document["sites"].items():
+        print_line(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
+    if writes := document.get("writes"):
+        print_line(
+            "writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items())
+        )
+    print_line(f"report         {document['report']}")
+
+
+def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
+    if as_json:
+        show_json(document)
+        return
+    print_line(f"lab {document['name']}: {document['state']}, network {document['network']}")
+    rows = [
+        [node["name"], node["role"], node["address"], "Ready" if node["ready"] else f"{node['state']}, not Ready"]
+        for node in document["nodes"]
+    ]
+    print_table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
+    lines = [
+        f"k3s            {document['k3s']['version'] or 'does not answer'}",
+        f"kubeconfig     {document['kubeconfig'] or 'none yet'}",
+        f"Storage Box    {document['box']['url']}",
+        f"load balancer  {document['load_balancer']['address']}",
+        f"DNS server     {document['dns']['address']} for {document['dns']['zone']}",
+        f"configuration  {document['config']}",
+    ]
+    if (workload := document["workload"]) is not None:
+        lines.append(f"workload       {'healthy' if workload['healthy'] else 'not healthy'}")
+        lines += [f"               {detail}" for detail in (*workload["sites"].values(), *workload["problems"])]
+    print_lines([*lines, "", *_next_steps(document)])
+
+
+def _next_steps(document: dict[str, Any]) -> list[str]:
+    if document["state"] != "up":
+        return [
+            "next: resume it, with the options that it was created with, or remove it",
+            f"  drkit lab up --name {document['name']}",
+            f"  drkit lab down --name {document['name']}",
+        ]
+    directory = Path(document["config"]).parent
+    key, known_hosts = (Path(document["ssh"][name]).relative_to(directory) for name in ("key", "known_hosts"))
+    return [
+        "next: take a backup",
+        f"  cd {shlex.quote(str(directory))}",
+        "  drkit backup",
+        "to log in to a node from that directory:",
+        f"  ssh -i {key} -o UserKnownHostsFile={known_hosts} root@{document['nodes'][0]['address']}",
+    ]
