@@ -31,6 +31,7 @@ from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres import stand_in_image, versions
+from tests.support.postgres.small_schema import SMALL_SCHEMA
 from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable
@@ -210,15 +211,6 @@ def admin_image(docker_engine: DockerClient) -> Iterator[Callable[[], str]]:
     yield build
     if build.cache_info().currsize:
         docker_engine.images.remove(build())  # each change to drkit makes another one
-
-
-SMALL_SCHEMA = """
-create table customer (id serial primary key, name text not null);
-insert into customer (name) select 'customer ' || g from generate_series(1, 500) g;
-create table purchase (id bigserial primary key, customer int references customer, amount numeric(10, 2));
-insert into purchase (customer, amount) select 1 + g % 500, g from generate_series(1, 2000) g;
-create view spent as select customer, sum(amount) as total from purchase group by customer;
-"""
 
 
 @pytest.fixture

@@ -9,14 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from drkit.config.sections import VaultSsh
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
-from drkit.vault.borg_command import Repository
 from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.vault.memory_vault import MemoryVault
-
-PASSPHRASE = "correct horse battery staple"
+from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -38,16 +35,6 @@ def shared_borg_server() -> Iterator[BorgServer]:
             yield running
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-
-
-def local_repository(path: Path) -> Repository:
-    return Repository(str(path), VaultSsh(), None, "zstd,1", 5)
-
-
-def remote_repository(borg_server: BorgServer, name: str) -> Repository:
-    return Repository(
-        borg_server.url(name), VaultSsh(key=borg_server.key, known_hosts=borg_server.known_hosts), None, "zstd,1", 5
-    )
 
 
 @pytest.fixture(scope="module", params=["memory", "local", pytest.param("ssh", marks=pytest.mark.slow)])

@@ -25,7 +25,7 @@ from drkit.web.server.settings import ServerSettings
 from tests.support.chart import COMPONENTS, EVERY_OPTION, REQUIRED, USER, Installation, Values, render
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource
-from tests.unit.cluster.test_rbac import PROXIES
+from tests.support.kube.proxies import PROXIES
 
 OWN = EVERY_OPTION["kubernetes"]["namespace"]
 VOLUMES = f"{OWN}-volumes"

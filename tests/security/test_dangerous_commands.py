@@ -20,9 +20,9 @@ from drkit.steps.restore_summaries import RunStatus, journal_paths
 from drkit.steps.results import StepResult
 from drkit.vault.borg import open_vaults
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
-from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
-from tests.contract.restore.test_traffic_cutover import fast_provider
 from tests.support.hetzner import old_cluster
+from tests.support.hetzner.cutover import fast_provider
+from tests.support.restore.cluster_sources import SOURCES, FakeSource
 from tests.support.restore.step_runner import MACHINE, make_plan, write_journal
 from tests.support.security.restores import project, website
 from tests.support.vault.engines import run_backup

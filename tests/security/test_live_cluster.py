@@ -22,14 +22,14 @@ from drkit.restore.fencing import MovedTraffic
 from drkit.target.admin_api import AdminApi, ConfiguredApi, open_api_access
 from drkit.target.machines import TargetMachines
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
-from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
-from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore
 from tests.support.hetzner import old_cluster
+from tests.support.hetzner.cutover import TOKEN, Restore, fast_provider, start_restore
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
 from tests.support.security.restores import project, website
+from tests.support.ssh_logins import host_ssh_settings
 
 PRIVATE = ClusterConfig(name="docfast", ssh=SshConfig(jump="bastion"))
 UNROUTED = "203.0.113.7"

@@ -33,13 +33,13 @@ from drkit.vault.borg import open_vaults
 from drkit.vault.points import descriptor, signing
 from tests.support.builders import NOON
 from tests.support.chart import REQUIRED, render
+from tests.support.kube import cnpg_instances, volume_objects
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution, LocalPod
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import Site
 from tests.support.vault.engines import run_backup
-from tests.unit.cluster import test_cnpg, test_volume_claims
 
 TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
 DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namespace in TENANTS]
@@ -201,9 +201,9 @@ def test_excess_rights_are_reported(extra: ApiPermission) -> None:
 def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
     """Backup and restore use a volume only if its claimRef names the claim."""
     key = Ref("attacker", "files")
-    volume = test_volume_claims.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
+    volume = volume_objects.volume(hostPath={"path": "/srv/victim"}, claimRef=owner)
     with pytest.raises(SourceFailed, match="not bound"):
-        claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
+        claims.locate_volume(key, {key: volume_objects.claim(*key, "pv")}, {"pv": volume})
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ class TwoTenants:
 
     def get(self, path: str) -> Object:
         """Return a healthy cluster or its pods."""
-        return {"items": [test_cnpg.pod("main-db-1")]} if "/pods" in path else test_cnpg.cluster()
+        return {"items": [cnpg_instances.pod("main-db-1")]} if "/pods" in path else cnpg_instances.cluster()
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], **_: Any

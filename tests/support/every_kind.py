@@ -25,8 +25,8 @@ from drkit.target.admin_api import AdminApi
 from drkit.vault.points.signing import load_or_create_signer, load_verifier
 from drkit.vault.site import Site
 from drkit_lab.postgres import LabPostgres
-from tests.contract.backup.test_sqlite_copy import TABLE, TOKEN, put
 from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.k3s.kine_database import TABLE, TOKEN, put
 from tests.support.kube.command_pod import PODS, SERVICES, CommandPod, command_pod
 from tests.support.oci_images import ImageBlobs, running_pod, write_containerd
 from tests.support.toy_kind import Notes

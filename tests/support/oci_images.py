@@ -56,7 +56,7 @@ def _pack(files: Mapping[str, bytes]) -> bytes:
 
 
 _CTR = """#!/bin/sh
-# A stand-in for k3s ctr. tests/e2e/test_lost_registry.py runs the same commands against containerd.
+# A stand-in for k3s ctr. tests/e2e/lose_cluster/test_lost_registry.py runs the same commands against containerd.
 cd "${0%/*}/containerd" || exit 1
 case "$1 $2 $3" in
     --version*) echo k3s version v1.34.4+k3s1 ;;

@@ -15,8 +15,8 @@ from drkit.audit.failover.report import FailoverReport
 from drkit.cli.main import app
 from drkit.config.loader import parse_config
 from tests.support import ROOT
+from tests.support.command_lines import parse
 from tests.support.runbooks import document
-from tests.unit.test_runbook_structure import parse
 
 PATTERNS = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "cronjobs/*.md", "monitoring/*.md")
 PAGES = sorted(str(path.relative_to(ROOT)) for pattern in PATTERNS for path in ROOT.glob(pattern))
@@ -57,7 +57,7 @@ def test_commands_and_options_in_prose_exist(path: str) -> None:
 
 
 def test_every_guide_is_executed() -> None:
-    files = (ROOT / "tests/contract/cli/test_guides.py", *ROOT.glob("tests/e2e/test_*.py"))
+    files = (ROOT / "tests/contract/cli/test_guides.py", *ROOT.glob("tests/e2e/*/test_*.py"))
     tests = "".join(file.read_text() for file in files)
     assert set(re.findall(r'\bguide\("([\w-]+)"\)', tests)) == {page.stem for page in ROOT.glob("docs/guides/*.md")}
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import typer.main
 from ruamel.yaml import YAML
 
 from drkit.cli.main import app
 from drkit.config.sections import Target
+from tests.support.command_lines import parse
 from tests.support.runbooks import DIRECTORY, SECTIONS, Page, index, pages
 
 PAGES = pages()
@@ -32,15 +31,6 @@ def test_page_is_indexed_and_has_no_broken_links(page: Page) -> None:
         assert (DIRECTORY / link).is_file(), link
 
 
-def parse(command: Any, words: list[str]) -> None:
-    """Parse a command line, descending into subcommands. Usage errors propagate."""
-    subcommands = getattr(command, "commands", {})
-    if len(words) > 1 and words[1] in subcommands:
-        parse(subcommands[words[1]], words[1:])
-    elif len(words) > 1 or not subcommands:  # a group may be mentioned without a subcommand
-        command.make_context(words[0], words[1:])
-
-
 def test_drkit_commands_are_valid(page: Page) -> None:
     for words in page.commands:
         parse(typer.main.get_command(app), words)
@@ -55,8 +45,16 @@ def test_configuration_examples_are_valid(page: Page) -> None:
 
 
 def test_every_page_is_exercised_by_a_lab_or_security_test(page: Page) -> None:
-    names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only", "lab_shell", "whole_life")
-    tests = [DIRECTORY.parent / f"tests/e2e/test_{name}.py" for name in names]
+    names = (
+        "back_up/test_append_only.py",
+        "keep_running/test_runbooks.py",
+        "keep_running/test_runbooks_audit.py",
+        "keep_running/test_runbooks_vault.py",
+        "keep_running/test_schedule.py",
+        "lab/test_shell.py",
+        "lose_cluster/test_whole_life.py",
+    )
+    tests = [DIRECTORY.parent / "tests/e2e" / name for name in names]
     tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
     sources = "".join(path.read_text(encoding="utf-8") for path in tests)
 

@@ -25,7 +25,7 @@ CURRENT_TESTS = OUTPUT / "current-tests"
 QUICK_STAGE = "make test"
 """The one context of all quick tests. Each other test function is a context of its own."""
 
-_TESTS_OF_THE_GUARD = ("tests/security/", "tests/contract/vault/", "tests/e2e/test_vault_failures.py")
+_TESTS_OF_THE_GUARD = ("tests/security/", "tests/contract/vault/", "tests/e2e/back_up/test_vault_failures.py")
 _measurements: list[Coverage] = []
 
 

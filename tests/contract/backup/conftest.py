@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.backup.test_multiple_vaults import Vaults
+from tests.support.vault.several_vaults import Vaults
 
 
 @pytest.fixture

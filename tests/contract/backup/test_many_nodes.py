@@ -17,11 +17,11 @@ from drkit.common.streams import MemoryStream
 from drkit.config.sections import SshConfig
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.sources.k3s.kind import ServerFiles
-from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.k3s.hetzner_k3s import POOL, autoscaler_objects
 from tests.support.kube.api_server import DEPLOYMENTS, resource
 from tests.support.kube.cluster_site import cluster_site
 from tests.support.vault.engines import run_backup
+from tests.support.vault.several_vaults import LARGE, Source, Vaults
 
 NODES = resource("nodes", "Node", namespaced=False)
 

@@ -2,103 +2,36 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
     NoRepository,
     NoSuchPoint,
-    SourceFailed,
     SourceInterrupted,
     VaultUnreachable,
     VerificationFailed,
 )
 from drkit.common.streams import MemoryStream
-from drkit.config.model import Config
-from drkit.config.sections import RetentionPolicy, Secret, VaultConfig
+from drkit.config.sections import RetentionPolicy
 from drkit.vault.base import ArchiveInput, StoredArchive, VaultReader
-from drkit.vault.points import catalog
 from drkit.vault.points.archive_names import DESCRIPTOR
-from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
 from drkit.verify.known_problems import known_problems
 from tests.support.vault.engines import run_backup, run_prune, start_verification
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.several_vaults import BOTH, LARGE, Source, Vaults
 from tests.support.waiting import until
-
-BOTH = ("cluster", "offsite")
-LARGE = SMALL_SOURCE_BYTES + 1
-
-
-class Vaults(dict[str, MemoryVault]):
-    """Two vaults and their configuration."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__({name: MemoryVault(name) for name in BOTH})
-        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
-        self.config = Config.model_validate(
-            {
-                "cluster": {"vaults": list(BOTH)},
-                "vaults": dict.fromkeys(BOTH, settings),
-                "signing_key": {"file": directory / "signing.key"},
-            }
-        )
-
-    def points(self) -> catalog.Catalog:
-        """Return the combined catalog."""
-        return catalog.read_catalog(self.config.cluster.name, self, load_verifier(self.config))
-
-    def classified_points(self) -> catalog.Catalog:
-        """Return the catalog with absent archives classified, as ``drkit verify`` sees it."""
-        return explain_missing_archives(
-            self.points(), self.config.retention, read_all_recorded_archives(self, self.config.cluster.name)
-        )
-
-
-@dataclass
-class Source:
-    """A source that counts its readers and fails the first ``failures`` reads."""
-
-    name: str
-    vaults: Sequence[str] = BOTH
-    failures: int = 0
-    size: int = 0
-    kind: str = "topology"
-    file_name: str = "content"
-    open_now: int = 0
-    max_open: int = 0
-    reads: int = 0
-    lock: threading.Lock = field(default_factory=threading.Lock)
-
-    @contextmanager
-    def open(self) -> Iterator[MemoryStream]:
-        """Yield content that includes the number of this read."""
-        with self.lock:
-            self.reads += 1
-            self.open_now += 1
-            self.max_open = max(self.max_open, self.open_now)
-            number = self.reads
-        try:
-            if number <= self.failures:
-                raise SourceFailed("not now")
-            with MemoryStream(f"{self.name} {number}".encode().ljust(self.size), {"revision": number}) as stream:
-                yield stream
-        finally:
-            with self.lock:
-                self.open_now -= 1
 
 
 class SlowVault(MemoryVault):

@@ -13,11 +13,11 @@ from drkit.config.model import Config
 from drkit.config.sections import Secret, VaultConfig
 from drkit.vault.points import catalog
 from drkit.vault.points.signing import load_verifier
-from tests.contract.backup.test_multiple_vaults import Source
 from tests.support.clocks import ManualClock
 from tests.support.resource_usage import current_usage
 from tests.support.vault.engines import run_backup, run_prune
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.several_vaults import Source
 
 pytestmark = pytest.mark.slow
 

@@ -22,8 +22,8 @@ from drkit.vault.points import catalog
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
 from drkit.verify.known_problems import update_known_problems
-from tests.contract.backup.test_multiple_vaults import Source, Vaults
 from tests.support.vault.engines import run_backup, run_prune, start_verification
+from tests.support.vault.several_vaults import Source, Vaults
 
 DAY = timedelta(days=1)
 SHORT = RetentionPolicy(daily=2, weekly=0)

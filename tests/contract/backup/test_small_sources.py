@@ -31,9 +31,9 @@ from drkit.vault.base import StoredFiles
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
-from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.several_vaults import LARGE, Source, Vaults
 
 
 class ScriptedSource(Source):

@@ -21,13 +21,7 @@ from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
 from drkit.interfaces.source_kind import compare_fingerprints
 from drkit.sources.k3s.datastore.embedded import copy_sqlite, fingerprint_sqlite
-
-TOKEN = "K10" + "a" * 64 + "::server:secret"
-TABLE = """
-create table kine (id integer primary key autoincrement, name integer, created integer, deleted integer,
-                   create_revision integer, prev_revision integer, lease integer, value blob, old_value blob)
-"""
-"""The schema from github.com/k3s-io/kine, pkg/drivers/sqlite/sqlite.go."""
+from tests.support.k3s.kine_database import TABLE, TOKEN, put
 
 
 @pytest.fixture
@@ -51,11 +45,6 @@ def server(tmp_path: Path) -> ServerInspection:
 
 def connect(datastore: ServerInspection) -> sqlite3.Connection:
     return sqlite3.connect(f"{datastore.settings.database_directory}/state.db", timeout=30, check_same_thread=False)
-
-
-def put(database: sqlite3.Connection, name: str, *, deleted: int = 0, value: bytes = b"v") -> None:
-    """Insert a revision."""
-    database.execute("insert into kine (name, created, deleted, value) values (?, 1, ?, ?)", (name, deleted, value))
 
 
 @pytest.fixture(params=["python3", "sqlite3"])

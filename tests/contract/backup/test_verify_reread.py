@@ -18,9 +18,9 @@ from drkit.vault.base import VaultReader
 from drkit.vault.points import catalog, retention
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
-from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support.vault.engines import run_backup, start_verification
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.several_vaults import BOTH, Source, Vaults
 
 PERIOD = timedelta(days=10)
 POINTS = 12

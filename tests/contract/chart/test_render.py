@@ -31,9 +31,9 @@ from tests.support.chart import (
     users_cache,
     vault,
 )
+from tests.support.discovered_cluster import REFERENCE
 from tests.support.kube.api_server import NAMESPACES, memory_api
 from tests.support.kube.kubeconfigs import kubeconfig
-from tests.unit.cli.test_config_file import REFERENCE
 from tools import chart
 
 HELMS = pytest.mark.parametrize("version", [HELM_VERSION, pytest.param(HELM_3, marks=pytest.mark.slow)])

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -19,6 +18,7 @@ from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import ATTEMPTS, FAIL_FAST_LIMITS, MAX_RETRY_SECONDS, HttpTransport
 from drkit.common.errors import KubeExpired, KubeRefused, KubeUnreachable
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.kube.stopped_clock import StoppedClock
 from tests.support.lab.lab_commands import kubectl
 
 NAME = f"contract-{uuid4().hex[:8]}"
@@ -26,22 +26,6 @@ NAME = f"contract-{uuid4().hex[:8]}"
 
 def config_map(name: str, **data: str) -> Object:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": NAME}, "data": data}
-
-
-@dataclass
-class StoppedClock:
-    """A clock that advances only through ``pause``."""
-
-    waited: list[float] = field(default_factory=list)
-
-    def now(self) -> datetime:
-        return datetime(2026, 3, 1, tzinfo=UTC) + timedelta(seconds=self.monotonic())
-
-    def monotonic(self) -> float:
-        return sum(self.waited)
-
-    def pause(self, seconds: float) -> None:
-        self.waited.append(seconds)
 
 
 @pytest.fixture

@@ -24,10 +24,10 @@ from drkit.cluster.kube.connect import connect_over_ssh
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import KubeRefused, KubeUnreachable
-from tests.contract.cluster.test_ssh_connection import new_node
 from tests.contract.node_suite import shell_host
 from tests.support.kube.api_server import CONFIG_MAPS, memory_api
-from tests.unit.cluster.test_kubeconfig import CERTIFICATE, KEY
+from tests.support.kube.credentials import CERTIFICATE, KEY
+from tests.support.ssh_nodes import new_node
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pwd
 import shutil
 import socket
 import tempfile
@@ -20,20 +19,13 @@ from drkit.config.sections import SshConfig
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.support.processes import command_line, descendants
-
-USER = pwd.getpwuid(os.geteuid()).pw_name
+from tests.support.ssh_logins import USER, failure, host_ssh_settings
 
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[BorgServer]:
     with shell_host() as running:
         yield running
-
-
-def host_ssh_settings(host: BorgServer, **changed: object) -> SshConfig:
-    return SshConfig.model_validate(
-        {"user": USER, "key": host.key, "known_hosts": host.known_hosts, "port": host.port, **changed}
-    )
 
 
 @pytest.fixture(scope="module")
@@ -92,15 +84,6 @@ class TestThroughAJumpHost(NodeSuite):
     def node_script(self, host: BorgServer) -> str:
         """Return Python source that creates the node in another process."""
         return ssh_node_script("127.0.0.1", USER, str(host.key), str(host.known_hosts), host.port)
-
-
-def failure(node: SshNode) -> NodeUnreachable:
-    """Return the error that running a command on the node raises."""
-    with pytest.raises(NodeUnreachable) as excinfo:
-        node.run(["true"], deadline=30)
-    assert excinfo.value.hint
-    node.close()
-    return excinfo.value
 
 
 def test_refused_key_is_reported(host: BorgServer, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.shared_socket import SharedSocket
-from tests.unit.cluster.test_kubeconfig import CERTIFICATE, KEY
+from tests.support.kube.credentials import CERTIFICATE, KEY
 
 
 class ExclusiveSocket(ssl.SSLSocket):

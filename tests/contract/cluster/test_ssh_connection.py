@@ -23,9 +23,10 @@ from drkit.common.errors import NodeUnreachable
 from drkit.common.redaction import register_secret
 from drkit.drill.probes.prober import EchoServer
 from drkit_lab.storage_box_server import BorgServer
-from tests.contract.cluster.test_node import failure, host_ssh_settings
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
 from tests.support.processes import descendants
+from tests.support.ssh_logins import failure
+from tests.support.ssh_nodes import new_node
 from tests.support.waiting import until
 
 
@@ -39,10 +40,6 @@ def host() -> Iterator[BorgServer]:
 def node(host: BorgServer) -> Iterator[SshNode]:
     with closing(new_node(host)) as connection:
         yield connection
-
-
-def new_node(host: BorgServer, **changed: object) -> SshNode:
-    return SshNode("w1", "127.0.0.1", host_ssh_settings(host, **changed))
 
 
 def assert_login(host: BorgServer, **changed: object) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -13,57 +12,12 @@ from drkit.drill.faults.base import Fault, FaultContext
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.record import NOTHING_TO_REVERT
-from drkit.drill.resolved_scenario import Injection
-from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
+from tests.contract.fault_suite import LONG, EffectCheck
+from tests.contract.node_fault_suite import NodeFaultSuite, injection
 from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
-
-
-def injection(kind: str, **options: Any) -> Injection:
-    return Injection(fault=kind, target=NAME, after=0.0, duration=1.0, options=options)
-
-
-class NodeFaultSuite(FaultSuite):
-    """Tests for every node fault. Subclasses define ``kind``, ``options`` and ``effect``."""
-
-    kind: ClassVar[str]
-    options: ClassVar[dict[str, Any]] = {}
-    effect: ClassVar[str] = "false"
-    """A shell script that succeeds on the node while the fault is in effect."""
-
-    @pytest.fixture
-    def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: inject_faults.create_fault(injection(self.kind, **self.options), context)
-
-    @pytest.fixture
-    def has_effect(self, machine: Machine) -> EffectCheck:
-        """Observe the effect through Docker, without SSH."""
-        return lambda: machine.succeeds(self.effect)
-
-    @pytest.fixture
-    def list_leftovers(self, machine: Machine) -> Callable[[], str]:
-        return machine.list_leftovers
-
-    @pytest.fixture
-    def no_op(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Skip the commands that inject the fault."""
-        monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
-
-    def test_cleanup_reverts_leftover_fault_once(
-        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine
-    ) -> None:
-        fault = make_fault()
-        fault.arm(LONG)
-        fault.inject()
-        cleaned = revert_leftovers("of-the-test", [machine.node])
-        assert cleaned.failed == []
-        assert len(cleaned.reverted) == 1
-        assert cleaned.reverted[0].startswith(NAME)
-        assert not has_effect()
-        assert machine.list_leftovers() == ""
-        assert revert_leftovers("of-the-test", [machine.node]).reverted == []
 
 
 class PartitionFaultSuite(NodeFaultSuite):

@@ -31,6 +31,7 @@ from drkit.providers.power_control import ProviderRevert
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
 from tests.contract.faults.conftest import RUN
+from tests.support.drill.provider_faults import CLUSTER, TARGET_NODE, is_detached, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster, not_none
 from tests.support.hetzner.restore_steps import TOKEN
@@ -38,10 +39,6 @@ from tests.support.processes import command_line
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-
-CLUSTER = "of-the-test"
-TARGET_NODE = "k3s-w1"
 
 
 @pytest.fixture
@@ -62,22 +59,6 @@ def power(api: HetznerStandIn) -> HetznerPower:
 def context(power: HetznerPower) -> FaultContext:
     """Return a fault context with a local watchdog."""
     return FaultContext(RUN, CLUSTER, {}, power=power, watchdog=LocalWatchdog())
-
-
-def leftover_notes() -> str:
-    """Return the names of all revert notes, whether or not a watchdog holds them."""
-    return " ".join(sorted(file.name for file in note_file("").path.parent.glob("*")))
-
-
-def is_off(api: HetznerStandIn) -> bool:
-    """Check the server's status independently, with the hcloud library."""
-    return bool(not_none(client(api).servers.get_by_name(TARGET_NODE)).status == "off")
-
-
-def is_detached(api: HetznerStandIn) -> bool:
-    """Check the load balancer's targets independently, with the hcloud library."""
-    targets = not_none(client(api).load_balancers.get_by_name("k3s-lb")).targets
-    return not_none(client(api).servers.get_by_name(TARGET_NODE)).id not in {target.server.id for target in targets}
 
 
 class ProviderFaultSuite(FaultSuite):

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.providers.base import DesiredResources, ProvisionedServer
 from drkit.providers.hetzner.power import HetznerPower
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.hetzner.provider import HetznerProvider
@@ -18,7 +17,6 @@ from drkit_lab.hetzner_api.error_responses import RequestFault
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
 from drkit_lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset
-from tests.contract.hetzner.test_rehearsal import CONFIG
 from tests.support.hetzner.old_cluster import (
     NODES,
     RESTORE,
@@ -30,15 +28,11 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
     topology,
 )
+from tests.support.hetzner.rehearsal_config import CONFIG
+from tests.support.hetzner.resources import FUTURE, create_first_server, find_resource
 from tests.support.hetzner.restore_steps import run_restore_steps
 
 PAST = "2020-01-01T00:00:00Z"
-FUTURE = "2099-03-01T00:00:00Z"
-
-
-def find_resource(api: HetznerStandIn, collection: str, name: str) -> dict[str, Any]:
-    """Return the stand-in's own record of a resource."""
-    return next(raw for raw in api.project.resources[collection].values() if raw["name"] == name)
 
 
 def keep_address(api: HetznerStandIn, owner: dict[str, Any]) -> str:
@@ -46,13 +40,6 @@ def keep_address(api: HetznerStandIn, owner: dict[str, Any]) -> str:
     address = api.project.resources["primary_ips"][owner["public_net"]["ipv4"]["id"]]
     address["auto_delete"] = False
     return str(address["ip"])
-
-
-def create_first_server(provider: HetznerProvider, desired: DesiredResources) -> ProvisionedServer:
-    """Restore up to the first server."""
-    provider.check(desired)
-    provider.ensure_shared_resources(desired)
-    return provider.ensure_server(desired, desired.servers[0].name)
 
 
 @pytest.mark.parametrize(

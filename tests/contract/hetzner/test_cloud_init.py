@@ -10,9 +10,9 @@ from ruamel.yaml import YAML
 
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
-from tests.contract.hetzner.test_api_rules import create_first_server, find_resource
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
+from tests.support.hetzner.resources import create_first_server, find_resource
 
 # A server with an empty /etc, whose private address arrives after the service has started, and without default route.
 _BOOT = """

@@ -24,10 +24,10 @@ from drkit.vault.points import signing
 from drkit_lab.hetzner_api.error_responses import FailedAction
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.storage_box_server import BorgServer
-from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner.hetzner_memory import add_storage_box
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.resources import FUTURE, find_resource
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 

@@ -25,11 +25,11 @@ from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
+from tests.support.hetzner.rehearsal_config import CONFIG
 from tests.support.http_sink import Sink, sink
 from tests.support.restore.step_runner import make_plan, summary_of, write_journal
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
-CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})
 
 
 def rehearsal(document: dict[str, Any], name: str, expires: datetime) -> DesiredResources:

@@ -24,9 +24,10 @@ from drkit.sources.k3s.restore.datastore import (
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.topology import DATABASE_PORT
-from tests.support.k3s.cluster import SECRET, TAINT, container, pods_running
+from tests.support.k3s.cluster import SECRET, TAINT, container
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, run_in_parallel, until
+from tests.support.k3s.restored_machines import boot_machines, count_ready_pods, plan_restore
 from tests.support.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill
 from tests.support.postgres import postgres_clients
 
@@ -75,10 +76,6 @@ def workload() -> list[dict[str, Any]]:
     ]
 
 
-def count_ready_pods(server: Node, app: str) -> int:
-    return sum(name.startswith(f"{app}-") for name in pods_running(server))
-
-
 @pytest.fixture
 def login(tmp_path: Path) -> Login:
     return Login(tmp_path)
@@ -89,28 +86,6 @@ def write_restore_file(work: SteppedRestore, directory: Path) -> Path:
     file = directory / "rebuilding.json"
     file.write_text(json.dumps(asdict(work)))
     return file
-
-
-def plan_restore(tmp_path: Path, old: list[Node], new: list[Node], servers: int) -> SteppedRestore:
-    """Return a restore that pairs old and new nodes by position."""
-    machines = {
-        before.name: {
-            "name": now.name,
-            "role": "server" if number < servers else "agent",
-            "address": now.address,
-            "join": new[0].address if number else "",
-        }
-        for number, (before, now) in enumerate(zip(old, new, strict=True))
-    }
-    return SteppedRestore("restore-1", str(tmp_path / "backup"), str(tmp_path), machines)
-
-
-def boot_machines(machines: Machines, login: Login, *names: str) -> list[Node]:
-    """Boot machines and set up SSH access for drkit."""
-    nodes = machines.add(*names)
-    for node in nodes:
-        login.prepare(node)
-    return nodes
 
 
 def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, login: Login, tmp_path: Path) -> None:

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.k3s import BINARY
-from tests.contract.k3s.test_cluster_restore import boot_machines, count_ready_pods, plan_restore
 from tests.support.k3s.cluster import SECRET, container
 from tests.support.k3s.installations import INSTALLATIONS, Host, Installation
 from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, docker, run_in_parallel, until
+from tests.support.k3s.restored_machines import boot_machines, count_ready_pods, plan_restore
 from tests.support.k3s.stepped_restore import Login, back_up
 from tests.support.streams import read
 

@@ -16,15 +16,15 @@ from drkit.sources.k3s.restore.stale_objects import CLUSTERS, PODS, SECRETS
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_spec import build_replacement
 from drkit.sources.postgres.restore.database_steps import CreatedCluster, CreateRoles
-from tests.contract.cluster.test_kube_client import StoppedClock
-from tests.contract.restore.test_cnpg_recreate import MAIN, memory_server, names, start_primary
 from tests.support.builders import source
 from tests.support.certificates import Authority
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi
 from tests.support.kube.fake_pod import LocalPod
+from tests.support.kube.stopped_clock import StoppedClock
 from tests.support.postgres.dump_routes import start_server
+from tests.support.restore.cnpg_objects import ID, cluster, secret
+from tests.support.restore.cnpg_server import MAIN, memory_server, names, start_primary
 from tests.support.restore.step_runner import StepRunner, make_plan
-from tests.unit.restore.test_cnpg_recreate import ID, cluster, secret
 
 __all__ = ["memory_server"]
 

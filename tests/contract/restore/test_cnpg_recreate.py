@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import TypeVar
 
 import pytest
 
-from drkit.cluster.kube.api import FIELD_MANAGER, Object, Operation, Resource, patch_if_exists, perform_operation
+from drkit.cluster.kube.api import FIELD_MANAGER, Object, Operation, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
-from drkit.common.values import Ref
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.postgres.restore.cnpg_recreate import create_cluster, remove_old_cluster
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
-from tests.contract.cluster.test_kube_client import StoppedClock
-from tests.support.kube.api_server import LIST_VERBS, MemoryApi, memory_api
-from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret
+from tests.support.kube.api_server import MemoryApi
+from tests.support.kube.stopped_clock import StoppedClock
+from tests.support.restore.cnpg_objects import ID, cluster
+from tests.support.restore.cnpg_server import MAIN, memory_server, names, reset_objects, start_primary
 
-MAIN = Ref("postgres", "main-db")
+__all__ = ["memory_server"]
+
 _Answer = TypeVar("_Answer")
-KINDS = (CLUSTERS, SECRETS, PODS, CLAIMS, VOLUMES, CONFIG_MAPS)
-LABEL = {"cnpg.io/cluster": "main-db"}
 
 
 class Killed(BaseException):
@@ -71,35 +69,6 @@ class KillableApi(HttpApi):
         return send()
 
 
-@pytest.fixture
-def memory_server() -> Iterator[MemoryApi]:
-    """Serve a restored datastore with a CloudNativePG cluster and some unrelated objects."""
-    with memory_api() as api:
-        api.resources = [*(replace(kind, verbs=LIST_VERBS) for kind in KINDS)]
-        reset_objects(api)
-        yield api
-
-
-def reset_objects(api: MemoryApi) -> None:
-    """Reset the API to its initial objects."""
-    api.objects.clear()
-    api.add(CLUSTERS, cluster())
-    api.add(SECRETS, secret("main-db-app", OWNER, username="docfast", password="kept"), secret("main-db-ca", OWNER))
-    api.add(SECRETS, secret("other"))
-    api.add(PODS, make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER]), make_object("web"))
-    finalizers = ["kubernetes.io/pvc-protection"]
-    api.add(
-        CLAIMS,
-        make_object("main-db-1", labels=LABEL, ownerReferences=[OWNER], finalizers=finalizers),
-        make_object("web"),
-    )
-    volume = make_object(
-        "pvc-1", spec={"claimRef": {"namespace": "postgres", "name": "main-db-1"}}, finalizers=finalizers
-    )
-    del volume["metadata"]["namespace"]
-    api.add(VOLUMES, volume)
-
-
 def collect_garbage(api: MemoryApi) -> None:
     """Delete objects whose owners no longer exist, as Kubernetes does."""
     existing_uids = {obj["metadata"]["uid"] for obj in api.objects[CLUSTERS.path]}
@@ -117,10 +86,6 @@ def make_client(api: MemoryApi, limit: int = 1000, *, served: bool = False) -> K
     return KillableApi(HttpTransport(api.access, clock, clock.pause), limit, served=served)
 
 
-def names(api: MemoryApi, kind: Resource) -> list[str]:
-    return sorted(obj["metadata"]["name"] for obj in api.objects.get(kind.path, []))
-
-
 def assert_prepared(api: MemoryApi) -> None:
     """Assert that the Cluster and its volumes are removed, its Secrets kept and its spec saved."""
     collect_garbage(api)
@@ -129,15 +94,6 @@ def assert_prepared(api: MemoryApi) -> None:
     assert names(api, PODS) == names(api, CLAIMS) == ["web"]
     assert names(api, VOLUMES) == []
     assert names(api, CONFIG_MAPS) == ["drkit-recreated-main-db"]
-
-
-def start_primary(api: MemoryApi) -> None:
-    """Start a primary, as the operator would."""
-    stored = api.objects[CLUSTERS.path][0]
-    stored["status"] = {"currentPrimary": "main-db-1", "targetPrimary": "main-db-1", "instanceNames": ["main-db-1"]}
-    pod = make_object("main-db-1", labels=LABEL)
-    pod["status"] = {"containerStatuses": [{"name": "postgres", "ready": True, "containerID": "containerd://1"}]}
-    api.add(PODS, pod)
 
 
 @pytest.mark.parametrize("served", [False, True])

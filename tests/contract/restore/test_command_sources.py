@@ -1,4 +1,7 @@
-"""What all command sources share. The presets' real servers are in ``tests/e2e/test_command_presets.py``."""
+"""What all command sources share.
+
+The presets' real servers are in ``tests/e2e/restore_database/test_command_presets.py``.
+"""
 
 from __future__ import annotations
 

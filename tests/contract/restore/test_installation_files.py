@@ -10,8 +10,8 @@ from drkit.cluster import k3s
 from tests.support import ROOT
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.k3s.installations import DATASTORES, ENDPOINT, ETCD, INSTALLATIONS, POSTGRESQL, Host
+from tests.support.restore.new_network import NETWORK, NEW
 from tests.support.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
-from tests.unit.restore.test_cluster_variants import NETWORK, NEW
 
 MODES = ("etcd", "manifests")
 PASSWORD = k3s.token_password(TOKEN)

@@ -17,11 +17,11 @@ from drkit.sources.k3s.restore.node_setups import NodeSetups
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.target.machines import NewNode
 from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.k3s.rewritten_files import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
 from tests.support.lab.node_access import read_source
 from tests.support.restore.planning import make_backup, reference_sources, resolve_restore
 from tests.support.restore.step_runner import StepRunner
 from tests.support.vault.memory_vault import MemoryVault, store_source
-from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
 
 FILE = "/srv/own/file"
 AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"

@@ -9,9 +9,9 @@ from drkit.common.values import Ref
 from drkit.sources.objects.restore.isolation import RehearsalFilter
 from drkit.sources.postgres.restore.cnpg_step import RecreateCluster
 from drkit.sources.postgres.restore.database_steps import DatabaseStep, LoadDatabase
-from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite
+from tests.support.restore.owned_objects import CLUSTERS, SEALED, add, restoring, site
 
 __all__ = ["site"]
 

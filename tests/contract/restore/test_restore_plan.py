@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,6 @@ from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
-from drkit.common.streams import MemoryStream
 from drkit.common.values import from_document
 from drkit.config.loader import load_config
 from drkit.steps.base import RestorePlan
@@ -30,6 +28,7 @@ from drkit.vault.borg import open_vaults
 from drkit.vault.points.descriptor import UncoveredVolume
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.manifest_export import export
+from tests.support.restore.cluster_sources import SOURCES, FakeSource
 from tests.support.restore.step_runner import summary_of, write_journal
 from tests.support.vault.engines import site_of
 
@@ -49,46 +48,6 @@ targets:
   hosts: {servers: [{name: s1, address: 198.51.100.7}]}
 """
 SERVER_STARTED = StatusEntry(step="server k3s-mgr", status=RunStatus.STARTED)
-TOPOLOGY = {
-    "format": 1,
-    "nodes": [
-        {"name": "k3s-mgr", "labels": {"node-role.kubernetes.io/control-plane": "true"}, "addresses": []},
-        {"name": "k3s-w1", "labels": {}, "addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]},
-    ],
-}
-
-
-@dataclass(frozen=True)
-class FakeSource:
-    """A source with placeholder content."""
-
-    name: str
-    vaults: Sequence[str] = ("cluster",)
-    content: bytes = b"made up"
-    details: dict[str, Any] = field(default_factory=dict)
-    file_name: str = "file"
-
-    @property
-    def kind(self) -> str:
-        return self.name.partition("/")[0]
-
-    @contextmanager
-    def open(self) -> Iterator[MemoryStream]:
-        with MemoryStream(self.content, self.details) as stream:
-            yield stream
-
-
-SOURCES = (
-    FakeSource("datastore", details={"datastore": "embedded-etcd", "server": "k3s-mgr", "k3s": "v1.34.4+k3s1"}),
-    FakeSource("server-files/k3s-mgr", details={"node": "k3s-mgr"}),
-    FakeSource("topology", content=json.dumps(TOPOLOGY).encode()),
-    FakeSource(
-        "database/postgres/main-db/docfast",
-        ("databases",),
-        details={"instance": {"pod": "main-db-1", "role": "primary"}, "fingerprint": {"tables": {}}},
-    ),
-    FakeSource("globals/postgres/main-db", ("databases",)),
-)
 
 
 def exported_objects() -> FakeSource:

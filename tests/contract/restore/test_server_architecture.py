@@ -21,9 +21,9 @@ from drkit.vault.borg import open_vaults
 from drkit_lab.image_recipes import oci_architecture
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import generate_ssh_key
-from tests.contract.cluster.test_node import USER
 from tests.contract.node_suite import shell_host
-from tests.contract.restore.test_restore_plan import SOURCES, TOPOLOGY, FakeSource
+from tests.support.restore.cluster_sources import SOURCES, TOPOLOGY, FakeSource
+from tests.support.ssh_logins import USER
 from tests.support.vault.engines import site_of
 
 pytestmark = pytest.mark.slow

@@ -16,53 +16,22 @@ import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
-from drkit.config.loader import load_config
-from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer, ProvisionedServer
-from drkit.providers.hetzner.provider import HetznerProvider
+from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer
 from drkit.restore import teardown
-from drkit.restore.fencing import Fence, FencedCluster, MovedTraffic, probe_old_cluster
+from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
 from drkit.restore.old_cluster import check_health_url
 from drkit.restore.traffic_cutover import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit.steps.results import GivenUp, OldDnsRecord
-from drkit.target.infrastructure import Infrastructure
-from drkit.target.machines import CreatedServer, NewNode, TargetMachines, server_step_id
+from drkit.target.machines import TargetMachines
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.hetzner import old_cluster
+from tests.support.hetzner.cutover import TOKEN, start_restore
 from tests.support.hetzner.hetzner_memory import MemoryBackend
-from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
-from tests.support.restore.planning import machine_plan
-from tests.support.restore.step_runner import FakeStep, StepRunner, summary_of, write_journal
-
-TOKEN = "a-token-for-tests"
-CONFIG = """
-cluster: {name: docfast, servers: [{name: NAME, address: 127.0.0.1}], ssh: {port: PORT}}
-vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
-targets:
-  new: {provider: hetzner, token: {env: HCLOUD_TOKEN}, load_balancer: k3s-lb, ssh: {key: id},
-        server_type: cax11, image: debian-13, location: nbg1,
-        dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>calls', sh]}]}
-"""
-
-
-class Restore(StepRunner):
-    """A restore that is ready for cutover."""
-
-    @property
-    def shared(self) -> Infrastructure:
-        return self.context.shared(Infrastructure)
-
-    def server(self, name: str) -> ProvisionedServer:
-        return self.context.shared(TargetMachines).created[name].server
-
-    def set_address(self, name: str, address: str) -> None:
-        step = server_step_id(name)
-        self.results[step] = self.results[step].replace(server=replace(self.server(name), address=address))
-
-    def check_fence(self) -> None:
-        Fence.preflight(self.context)
+from tests.support.hetzner.old_cluster import client
+from tests.support.restore.step_runner import FakeStep, summary_of, write_journal
 
 
 @pytest.fixture
@@ -86,33 +55,6 @@ def port() -> Iterator[int]:
     """Yield a listening port that imitates a live old server."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield int(listener.getsockname()[1])
-
-
-def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k3s-mgr") -> Restore:
-    """Return a restore whose servers are already created."""
-    document = create_old_cluster(api)
-    (tmp_path / "id.pub").write_text(f"{old_cluster.KEY}\n")
-    (tmp_path / "drkit.yaml").write_text(CONFIG.replace("NAME", name).replace("PORT", str(port)))
-    config = load_config(tmp_path / "drkit.yaml")
-    case = Restore(
-        machine_plan(config, "new", *old_cluster.NODES, switch_off=True), config=config, restore_id="restore-1"
-    )
-    shared = case.shared
-    # Use this topology as if it came from the backup.
-    case.context.topology = document
-    shared.provider = fast_provider(api)
-    shared.desired = old_cluster.requested_resources(document, restore_id="restore-1")
-    shared.provider.ensure_shared_resources(shared.desired)
-    for machine in old_cluster.NODES:
-        server = shared.ensure_server(machine)
-        node = NewNode(server.name, "server", server.private, server.public)
-        case.results[server_step_id(machine)] = CreatedServer(server=server, node=node)
-    return case
-
-
-def fast_provider(api: HetznerStandIn) -> HetznerProvider:
-    """Return a provider with a short poll interval."""
-    return HetznerProvider(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
 
 
 def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn, tmp_path: Path, port: int) -> None:

@@ -42,12 +42,12 @@ from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
 from tests.support.restore.step_runner import MACHINE, FakeStep, make_backups, make_plan, run_plan
 from tests.support.vault.engines import run_backup
 from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.several_vaults import BOTH, Source, Vaults
 from tests.support.volume_site import NODES, Cluster
 
 pytestmark = pytest.mark.slow

@@ -18,9 +18,9 @@ from drkit.common.errors import VaultConnectionLost, VaultUnreachable, Verificat
 from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
 from drkit_lab.storage_box_server import BorgServer
-from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
 from tests.support.streams import NAME, ContentStream, read, stream
 from tests.support.tcp_proxy import cutting_proxy
+from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:

@@ -15,9 +15,9 @@ import pytest
 
 from drkit.common.errors import VaultLocked
 from drkit.vault.borg import BorgVault
-from tests.contract.conftest import PASSPHRASE
 from tests.support.processes import descendants, is_alive
 from tests.support.streams import NAME
+from tests.support.vault.repositories import PASSPHRASE
 from tests.support.waiting import until
 
 # The process id is one that the host does not use, so that Borg would take the lock for a stale one.

@@ -11,8 +11,8 @@ import pytest
 from drkit.common.errors import NoRepository, VaultRolledBack, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.vault.borg import BorgVault
-from tests.contract.conftest import PASSPHRASE, local_repository
 from tests.support.vault import borg_segments
+from tests.support.vault.repositories import PASSPHRASE, local_repository
 
 
 def vault_at(path: Path) -> BorgVault:

@@ -13,7 +13,7 @@ from drkit.common.streams import MemoryStream
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import translate_error
 from drkit_lab.storage_box_server import BorgServer
-from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
+from tests.support.vault.repositories import PASSPHRASE, local_repository, remote_repository
 
 pytestmark = pytest.mark.slow
 

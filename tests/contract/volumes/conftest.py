@@ -10,8 +10,8 @@ import pytest
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.vault.borg import find_borg
 from drkit_lab.storage_box_server import BorgServer, generate_ssh_key
-from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
+from tests.support.ssh_logins import host_ssh_settings
 from tests.support.tcp_proxy import CuttingProxy, cutting_proxy
 from tests.support.volume_site import VolumeSite, volume_site
 

@@ -18,8 +18,8 @@ from drkit.restore.extract_files import extract
 from drkit.sources.volumes.files import export_repository, read_archive, unpack_files
 from drkit.steps.request import RestoreRequest
 from drkit_lab.storage_box_server import BorgServer
-from tests.contract.backup.test_multiple_vaults import Source
 from tests.support.tcp_proxy import CuttingProxy
+from tests.support.vault.several_vaults import Source
 from tests.support.volume_site import SOURCE, VolumeSite, contents, settle
 from tests.support.waiting import until
 

@@ -28,10 +28,10 @@ from drkit.config.sections import Server, Target
 from drkit.sources.volumes.claims import ClaimAccess
 from drkit.vault.points.signing import load_verifier
 from drkit.vault.site import Site
-from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import resource
 from tests.support.vault.engines import run_backup
+from tests.support.vault.several_vaults import Vaults
 from tests.support.volume_site import NAME, VOLUMES, Cluster, VolumeSite, contents, volume
 
 pytestmark = pytest.mark.slow

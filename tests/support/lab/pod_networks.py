@@ -21,7 +21,7 @@ from drkit_lab.topology import ContainerRole
 from tests.support import ROOT
 from tests.support.lab.small_clusters import SmallCluster, find_container
 
-_MODULES = ROOT / "tests/e2e/modules"
+_MODULES = ROOT / "tests/support/lab/modules"
 FLANNEL = GoModule(
     "flannel", requires=(("github.com/flannel-io/flannel", "0.28.4"),), go="1.25.0", parent_directory=_MODULES
 )

@@ -1,4 +1,6 @@
-"""Databases that are hard to restore. Each script in ``tests/e2e/dump_cases`` states what is expected in comments.
+"""Databases that are hard to restore.
+
+Each script in ``tests/e2e/restore_database/dump_cases`` states what is expected in comments.
 
 CHECK: a query with equal results on both servers. REFUSED and WARNING: a pattern for each reported item.
 REPAIR: fixes the cause on the target; the reported statements must then complete the schema.
@@ -12,7 +14,7 @@ from pathlib import Path
 
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, verify_deep
 
-_DIRECTORY = Path(__file__).parents[2] / "e2e/dump_cases"
+_DIRECTORY = Path(__file__).parents[2] / "e2e/restore_database/dump_cases"
 _OBSTACLES = ("default_transaction_read_only = on", "array_nulls = off", "transform_null_equals = on")
 
 CASES = {path.stem: path.read_text() for path in sorted(_DIRECTORY.glob("*.sql"))}

@@ -25,10 +25,10 @@ from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
-from tests.e2e.test_pod_restore import FixedDestination, SilentTask
 from tests.support.builders import source
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres import versions
+from tests.support.postgres.stored_dumps import FixedDestination, SilentTask
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.verify_source import ContentReport, verify_source
 

@@ -14,7 +14,7 @@ import pytest
 
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.hetzner_api.project_state import ReservedAddresses
-from tests.contract.restore.test_traffic_cutover import TOKEN
+from tests.support.hetzner.cutover import TOKEN
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 

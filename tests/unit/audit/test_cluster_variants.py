@@ -32,10 +32,10 @@ from tests.support.audit.cluster_changes import (
     single_replica,
     update_servers,
 )
+from tests.support.audit.findings import rule_findings
 from tests.support.audit.reference_cluster import NOW, Objects, hardened, pods, service, snapshot, workload
 from tests.support.certificates import Authority
 from tests.support.k3s.directory_node import DirectoryNode
-from tests.unit.audit.test_fixes import rule_findings
 
 
 def with_api_balancer(project: Project) -> None:

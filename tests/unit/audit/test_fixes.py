@@ -12,7 +12,7 @@ import yaml
 from drkit.audit import report as audit_report
 from drkit.audit.report import format_fix
 from drkit.audit.rules import RULES
-from drkit.audit.rules.base import AuditFinding, spec_fix
+from drkit.audit.rules.base import spec_fix
 from drkit.audit.run import evaluate_snapshot
 from drkit.cluster.views.pods import BudgetView
 from drkit.common.values import to_document
@@ -29,8 +29,9 @@ from tests.support.audit.cluster_changes import (
     pooler_spec,
     update_servers,
 )
+from tests.support.audit.findings import broken_cluster, rule_findings
 from tests.support.audit.fix_simulator import apply_fixes
-from tests.support.audit.reference_cluster import Objects, SampleCluster, hardened
+from tests.support.audit.reference_cluster import Objects, hardened
 from tests.support.audit.rule_violations import CASES
 
 _NEEDS_MACHINE: Final = "needs another machine; the finding contains its configuration"
@@ -72,14 +73,6 @@ INSTRUCTIONS_ONLY: Final = {
     "version-skew": "the page says in which order",
 }
 """The subset of ``NO_PATCH`` that has no command either."""
-
-
-def broken_cluster(case: Case) -> SampleCluster:
-    return case.change_snapshot(hardened(case.objects, case.project))
-
-
-def rule_findings(cluster: SampleCluster, rule: str) -> tuple[AuditFinding, ...]:
-    return tuple(finding for finding in evaluate_snapshot(cluster, "docfast").findings if finding.code == rule)
 
 
 def is_fixable(case: Case) -> bool:

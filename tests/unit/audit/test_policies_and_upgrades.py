@@ -8,6 +8,7 @@ import pytest
 
 from drkit.providers import naming
 from tests.support.audit.cluster_changes import server_args, update_servers
+from tests.support.audit.findings import rule_findings
 from tests.support.audit.reference_cluster import (
     PLANS,
     POLICIES,
@@ -18,7 +19,6 @@ from tests.support.audit.reference_cluster import (
     upgrade_plan,
     workload,
 )
-from tests.unit.audit.test_fixes import rule_findings
 
 OPEN = "database-open-to-all-pods"
 UPGRADE = "upgrade-takes-all-replicas"

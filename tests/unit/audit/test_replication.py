@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.audit.findings import rule_findings
 from tests.support.audit.reference_cluster import Objects, SampleCluster, instance, snapshot
-from tests.unit.audit.test_fixes import rule_findings
 
 REPLICA_NODE = "k3s-w1"
 

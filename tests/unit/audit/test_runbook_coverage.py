@@ -7,8 +7,8 @@ import typer.main
 
 from drkit.audit.rules import RULES
 from drkit.cli.main import app
+from tests.support.command_lines import parse
 from tests.support.runbooks import AUDIT, SECTIONS, Page, index, pages
-from tests.unit.test_runbook_structure import parse
 
 PAGES = pages(AUDIT)
 

@@ -19,10 +19,10 @@ from drkit.cluster.addons import OwnedAddon, ensure_manifests, ensure_skip_files
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.client import connect
 from drkit.config.loader import load_config
+from tests.support.audit.patches import deployment, live_object
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_field_ownership import FieldOwnership
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
-from tests.unit.cluster.test_patches import deployment, live_object
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 NODES = resource("nodes", "Node", namespaced=False)

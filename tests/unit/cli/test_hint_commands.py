@@ -1,4 +1,7 @@
-"""Every command and option that drkit's messages name exists. ``tests/e2e/test_hints.py`` runs the everyday ones."""
+"""Every command and option that drkit's messages name exists.
+
+``tests/e2e/first_steps/test_hints.py`` runs the everyday ones.
+"""
 
 from __future__ import annotations
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -19,22 +16,7 @@ from drkit.sources.kinds import find_kind
 from drkit.sources.volumes.claims import find_uncovered_volumes
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
-
-MAIN = Ref("postgres", "main-db")
-
-
-def pod(name: str, *, ready: bool = True, deleted: bool = False, namespace: str = "postgres") -> dict[str, Any]:
-    metadata: dict[str, Any] = {"name": name, "namespace": namespace}
-    if deleted:
-        metadata["deletionTimestamp"] = "2026-03-01T00:00:00Z"
-    container = {"name": "postgres", "ready": ready, "containerID": f"containerd://{name}"}
-    other = {"name": "sidecar", "ready": True, "containerID": "containerd://other"}
-    return {"metadata": metadata, "status": {"containerStatuses": [other, container]}}
-
-
-def cluster(primary: str = "main-db-1", target: str = "main-db-1") -> dict[str, Any]:
-    names = ["main-db-1", "main-db-2", "main-db-3"]
-    return {"status": {"currentPrimary": primary, "targetPrimary": target, "instanceNames": names}}
+from tests.support.kube.cnpg_instances import MAIN, FakePsql, cluster, pod
 
 
 def views(found: dict[str, Any], pods: list[dict[str, Any]]) -> tuple[PostgresView, list[PodView]]:
@@ -86,36 +68,6 @@ def test_only_queries_are_wrapped_to_return_json() -> None:
 def test_rows_are_decoded_to_python_values() -> None:
     line = '{"a":1,"a":2,"b":null,"c":[true,null,["x"]],"d":{"k":{"a":1,"b":[]}},"e":"\\n\\"é","f":9223372036854775807}'
     assert parse_row(line) == (1, 2, None, [True, None, ["x"]], {"k": {"a": 1, "b": []}}, '\n"é', 9223372036854775807)
-
-
-class FakePsql:
-    """An ``Execution`` that writes scripted psql output to a pipe."""
-
-    def __init__(
-        self, answer: Callable[[str], str], *, ends: bool = False, final_error: SourceFailed | None = None
-    ) -> None:
-        self._answer = answer
-        self._ends = ends
-        self._final_error = final_error
-        self._reading, self._writing = os.pipe()
-
-    def fileno(self) -> int:
-        return self._reading
-
-    def write(self, data: bytes) -> None:
-        marker = re.findall(r"drkit-[0-9a-f]+", data.decode())[0]
-        os.write(self._writing, self._answer(marker).encode())
-        if self._ends:
-            self.abort()
-
-    def close_stdin(self) -> None: ...
-
-    def abort(self) -> None:
-        os.close(self._writing)
-
-    def finish(self) -> None:
-        if self._final_error is not None:
-            raise self._final_error
 
 
 def test_statement_error_has_server_message_and_sqlstate() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from copy import deepcopy
 from pathlib import Path
@@ -28,14 +27,14 @@ from drkit.cluster.declared_patches import (
     revert_warning,
     select_drifted,
 )
-from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi, connect
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.common.values import to_document
 from drkit.config import loader
 from drkit.config.patch_section import Patch
 from drkit.sources.objects.restore.steps import reapply_patches, try_patches
-from tests.support import ROOT
+from tests.support.audit.patches import HEAD, deployment, live_object, load_guide_patches
 from tests.support.audit.reference_cluster import hardened
 from tests.support.kube.api_field_ownership import FieldOwnership
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
@@ -43,31 +42,10 @@ from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, re
 BUDGETS = resource("poddisruptionbudgets", "PodDisruptionBudget", "policy")
 CHART_CONFIGS = resource("helmchartconfigs", "HelmChartConfig", "helm.cattle.io")
 POOLERS = resource("poolers", "Pooler", "postgresql.cnpg.io")
-HEAD = "vaults:\n  databases: {url: vault, passphrase: {env: BORG}}\npatches:\n"
 GOOD = (
     "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b},"
     " spec: {replicas: 0x3, paused: null}}\n"
 )
-GUIDE = ROOT / "docs/guides/audit.md"
-
-
-def deployment(namespace: str, name: str, **spec: Any) -> Object:
-    template = {"spec": {"containers": [{"name": name, "image": f"{name}:1"}]}}
-    metadata = {
-        "namespace": namespace,
-        "name": name,
-        "uid": name,
-        "generation": 3,
-        "managedFields": [{"manager": "k3s"}],
-    }
-    status = {"replicas": 1}
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": metadata,
-        "spec": {"replicas": 1, "template": template, **spec},
-        "status": status,
-    }
 
 
 def patches(*declared: dict[str, Any]) -> list[Any]:
@@ -109,10 +87,6 @@ def api_server() -> Iterator[MemoryApi]:
 @pytest.fixture
 def api(api_server: MemoryApi) -> HttpApi:
     return connect(api_server.access)
-
-
-def live_object(api_server: MemoryApi, kind: Resource, name: str) -> Object:
-    return next(obj for obj in api_server.objects[kind.path] if obj["metadata"]["name"] == name)
 
 
 def set_field_manager(api_server: MemoryApi, manager: str, name: str = "coredns") -> None:
@@ -309,17 +283,6 @@ def test_patch_errors_name_line_and_column(tmp_path: Path) -> None:
     file.write_text(f"{HEAD}{GOOD}{GOOD.replace('v1,', 'v1beta1,')}", encoding="utf-8")
     with pytest.raises(ConfigurationError, match=f"{file}:3:1: patches: expected one patch for each object; 0 and 1"):
         loader.load_config(file)
-
-
-def load_guide_patches(directory: Path) -> list[Any]:
-    """Load the guide's example patches through a configuration file in ``directory``."""
-    text = GUIDE.read_text(encoding="utf-8")
-    (block,) = [
-        example for example in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if example.startswith("patches:\n- ")
-    ]
-    file = directory / "drkit.yaml"
-    file.write_text(f"{HEAD.partition('patches')[0]}{block}", encoding="utf-8")
-    return loader.load_config(file).patches
 
 
 def test_guide_patches_apply_cleanly(api_server: MemoryApi, api: HttpApi, tmp_path: Path) -> None:

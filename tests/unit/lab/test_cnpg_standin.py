@@ -7,7 +7,7 @@ from typing import Any
 from cryptography import x509
 
 from drkit_lab.cnpg.standin import cluster_objects, cluster_spec, instance, pooler
-from drkit_lab.cnpg.standin.cluster_spec import ClusterSpec, owner_reference, parse_cluster
+from drkit_lab.cnpg.standin.cluster_spec import owner_reference
 from drkit_lab.cnpg.standin.next_actions import (
     UNRECOVERABLE,
     LeaseWaits,
@@ -17,15 +17,7 @@ from drkit_lab.cnpg.standin.next_actions import (
     plan_actions,
 )
 from tests.support.kube.kubernetes_schemas import violations
-
-OPERATOR = "lab/cnpg-stand-in:1"
-IMAGE = "lab/postgresql:17-x"
-
-
-def cluster(**extra: Any) -> ClusterSpec:
-    """Return a cluster with two instances by default."""
-    spec = {"instances": 2, "imageName": IMAGE, "storage": {"size": "1Gi"}, **extra}
-    return parse_cluster({"metadata": {"name": "main-db", "namespace": "postgres", "uid": "u1"}, "spec": spec})
+from tests.support.lab.cnpg_specs import IMAGE, OPERATOR, cluster
 
 
 def pod(role: str | None, *, ready: bool = True, image: str = IMAGE, leaving: bool = False) -> dict[str, Any]:

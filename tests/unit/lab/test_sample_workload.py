@@ -3,34 +3,16 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from ipaddress import IPv4Network
-from typing import Any
 
 import pytest
-from ruamel.yaml import YAML
 
 from drkit.common.errors import PreflightFailed
 from drkit_lab import releases
-from drkit_lab.image_recipes import POSTGRES
-from drkit_lab.topology import LabSpec, LabTopology, plan_topology
 from drkit_lab.workload import artifacts, deploy
 from drkit_lab.workload.ingress_controller import build_routes, render_config, tls_secrets
+from tests.support.lab.workload_objects import NAMES, lab, load_objects
 
 NOW = datetime(2026, 11, 22, 3, tzinfo=UTC)
-NAMES = {
-    POSTGRES: "lab/postgresql:17-a",
-    artifacts.CNPG: "lab/cnpg-stand-in:b",
-    artifacts.INGRESS: "lab/ingress-stand-in:c",
-    artifacts.APP: "lab/docfast:d",
-}
-
-
-def lab(servers: int = 1, agents: int = 2) -> LabTopology:
-    return plan_topology(LabSpec("x", servers, agents), IPv4Network("10.211.7.0/24"))
-
-
-def load_objects(text: str) -> list[dict[str, Any]]:
-    return [obj for obj in YAML(typ="safe", pure=True).load_all(text) if obj]
 
 
 def test_every_placeholder_is_filled() -> None:

@@ -31,9 +31,9 @@ from drkit.drill.resolved_scenario import (
 )
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit_lab.postgres import LabPostgres
+from tests.support.drill.prober_results import read_results, until
 from tests.support.postgres.standby import standby
 from tests.support.tcp_proxy import cutting_proxy
-from tests.unit.drill.probes.test_prober import read_results, until
 
 RUN = "20261122T024500Z-detectors"
 EXCEEDED = 20

@@ -6,34 +6,18 @@ import asyncio
 import time
 from pathlib import Path
 
-from drkit.drill.probes.client import ProbeClient, TunnelAddresses
-from drkit.drill.probes.network_clients import HttpProbeClient, TcpProbeClient
-from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, SqlRequest, TcpRequest
-from drkit.drill.probes.sql_clients import create_sql_write_client
+from drkit.drill.probes.client import ProbeClient
+from drkit.drill.probes.network_clients import HttpProbeClient
+from drkit.drill.probes.prober_config import HttpRequest
 from drkit.drill.record import FAILED, OK, ProbeResult, SkippedRequest, read_record
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import SILENT, Target
+from tests.support.drill.probe_clients import NO_TUNNELS, echo_client, write_client
 from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
-
-NO_TUNNELS = TunnelAddresses({}, lambda _: None)
-
-
-def echo_client(target: Target) -> ProbeClient:
-    return TcpProbeClient(TcpRequest(ProbeAddress("127.0.0.1", target.port), "ping\n", "ping\n"), NO_TUNNELS, 5.0)
-
-
-def write_client(target: Target) -> ProbeClient:
-    return create_sql_write_client(
-        SqlRequest(f"postgresql://me@127.0.0.1:{target.port}/d?sslmode=disable", "run"), "p", NO_TUNNELS
-    )
 
 
 def http_client(target: Target) -> ProbeClient:
     return HttpProbeClient(HttpRequest(f"http://127.0.0.1:{target.port}/"), NO_TUNNELS)
-
-
-def select_series(answers: list[ProbeResult], *, session: bool) -> list[ProbeResult]:
-    return [result for result in answers if result.session == session]
 
 
 def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,19 +24,13 @@ from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, Pr
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
 from drkit_lab.postgres import LabPostgres
-from tests.support import waiting
+from tests.support.drill.prober_results import read_results, until
 from tests.support.processes import command_line, environment, is_alive
-
-until = partial(waiting.until, every=0.05)  # most conditions parse the whole record
 
 
 @pytest.fixture
 def recorder(tmp_path: Path) -> Recorder:
     return Recorder(tmp_path / "record", time.monotonic())
-
-
-def read_results(path: Path, probe: str) -> list[ProbeResult]:
-    return [entry for entry in read_record(path) if isinstance(entry, ProbeResult) and entry.probe == probe]
 
 
 def control(every: float = 0.05) -> ConfiguredProbe:

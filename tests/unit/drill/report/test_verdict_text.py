@@ -11,9 +11,9 @@ from drkit.drill.report import verdict_text
 from drkit.drill.report.suite import SkippedScenario, SuiteResult, render_suite
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
+from tests.support.drill.hostile_text import EVIL
 
 _NO_LOSS = "none of 1262 acknowledged writes lost"
-EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
 
 
 @pytest.mark.parametrize(

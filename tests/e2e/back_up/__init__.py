@@ -1,0 +1,1 @@
+"""A backup meets crashes, failing sources and failing vaults."""

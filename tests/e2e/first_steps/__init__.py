@@ -1,0 +1,1 @@
+"""A new user installs drkit, sets it up and follows the guides."""

@@ -1,0 +1,161 @@
+"""From ``drkit init`` to SAFE without an edit: a real API server and Borg, and the stand-in for Hetzner."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.cli.init_dialog import InitRequest
+from drkit.cli.main import app
+from drkit.common.config_location import find_config
+from drkit.config import secrets
+from drkit.config.loader import load_config, update_config
+from drkit.interfaces.source_discovery import start_discovery
+from drkit.setup.complete_config import add_sources
+from drkit.sources.kinds import discover_sources
+from drkit_lab.generated_files import SERVER_TYPE
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import create_old_cluster
+from tests.support.hetzner.resources import find_resource
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.hollow.admin import drkit
+from tests.support.hollow.first_setup import INIT, add_claim, cluster, take_escrow_away
+from tests.support.http_sink import sink
+from tests.support.lab.planes import Plane
+
+__all__ = ["cluster"]
+
+pytestmark = pytest.mark.slow
+
+
+def risks() -> dict[str, str]:
+    findings = json.loads(drkit("status", "--json", expect=24).stdout)["findings"]
+    return {finding["subject"]: finding["hint"] for finding in findings if finding["severity"] != "note"}
+
+
+def init_with_answers(answers: list[str]) -> str:
+    """Run ``drkit init`` as on a terminal. It must succeed, so it has to ask again after each wrong answer."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(InitRequest, "interactive", True)
+        result = CliRunner().invoke(app, ["init"], input="\n".join(answers) + "\n")
+
+    assert result.exit_code == 0, result.output
+    assert not [answer for answer in answers if answer in result.output]
+    return result.stdout
+
+
+def open_new_bundle() -> None:
+    take_escrow_away()
+    drkit("keys", "check", "--bundle", "k3s.escrow.age", "--identity", "k3s.escrow-key")
+
+
+@pytest.fixture
+def api() -> Iterator[HetznerStandIn]:
+    with serve_api(MemoryBackend(), TOKEN) as running:
+        yield running
+
+
+@pytest.mark.hours
+def test_cluster_at_hetzner(
+    cluster: Plane, api: HetznerStandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_old_cluster(api)
+    server = find_resource(api, "servers", "k3s-w1")  # this machine, with its address and its architecture
+    server["private_net"][0]["ip"] = "127.0.0.1"
+    server["server_type"] = {**server["server_type"], "name": SERVER_TYPE}
+    (tmp_path / "k3s-w1/srv/pages").mkdir()
+    add_claim(cluster, "pages", Path("/srv/pages"))
+    monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
+    monkeypatch.setenv("HCLOUD_TOKEN", api.read_only_token)
+    assert "Read & Write" in drkit(*INIT, expect=16).stderr
+    monkeypatch.setenv("HCLOUD_TOKEN", api.token)
+    output = drkit(*INIT).output
+    file = find_config(None)
+    for variable in ("HCLOUD_TOKEN", "NOTIFY_URL", "PING_URL"):
+        assert os.environ[variable] not in output + file.read_text()
+        monkeypatch.delenv(variable)
+    assert list(risks()) == ["escrow", "escrow/key"]
+    take_escrow_away()
+    text = file.read_text()
+    again = drkit(*INIT).stdout
+    assert "k3s: SAFE" in again
+    assert "volumes/default/pages" in again
+    assert ("backed up as" in again, file.read_text()) == (False, text)
+    plan = drkit("restore", "--escrow", "k3s.escrow.age", "--to", "new-cluster", "--plan").stdout
+    assert " balancer: " in plan
+    assert " dns: " in plan
+
+    update_config(file, {("targets", "new-cluster", "token"): {"env": "HCLOUD_TOKEN"}})
+    assert risks()["restore to new-cluster"] == "HCLOUD_TOKEN=… drkit init"
+    update_config(file, {("targets",): None, ("drills",): None, ("notify",): None})
+    monkeypatch.setenv("HCLOUD_READ_TOKEN", api.read_only_token)
+    answers = [
+        *("a-mistyped-token", "a-shortened-token…", api.read_only_token, api.token),
+        *("owner@example.org", "json://[unclosed", file.with_name("k3s.notify-url").read_text().strip()),
+        *("hc-ping.example/1234", file.with_name("k3s.ping-url").read_text().strip()),
+    ]
+    assert "never opened" in init_with_answers(answers)
+    token = load_config(file).cluster.token
+    assert token
+    assert secrets.fetch(token, "cluster.token") == api.read_only_token
+    open_new_bundle()
+    drkit("status")
+
+
+@pytest.mark.hours
+def test_cluster_elsewhere_needs_hosts_and_a_way_to_move_the_traffic(cluster: Plane) -> None:
+    assert "there is no target new-cluster" in drkit(*INIT[:-2]).stdout
+    assert "has no spare servers" in drkit(*INIT, "--spare", "127.0.0.1").stdout  # as after an adoption
+    assert "would not move the traffic" in drkit("init", "--spare", "192.0.2.7").stdout
+    assert "the traffic will not move" in drkit("restore", "--to", "new-cluster", "--plan").stdout
+    drkit("init", "--dns-command", "true")
+    take_escrow_away()
+    drkit("status")
+    assert "already exists" in drkit("init", "--name", "other", expect=2).stderr
+
+    add_claim(cluster, "db", Path("/srv/db"))
+    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
+    cluster.kubectl("create", "deployment", "db", "--image=mariadb:11")
+    container = {"name": "mariadb", "volumeMounts": [{"name": "data", "mountPath": "/var/lib/mysql"}]}
+    pod = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]}
+    cluster.kubectl("patch", "deployment", "db", "-p", json.dumps({"spec": {"template": {"spec": pod}}}))
+    file = find_config(None)
+    assert not list(add_sources(file, lambda _: False))
+    # No pod runs, so nothing shows that the dump covers the claim.
+    assert list(add_sources(file, lambda _: True)) == ["added: a dump of default/db", "added: the files of default/db"]
+    assert not list(add_sources(file, lambda _: True))
+    assert load_config(file).command_sources[0].preset == "mariadb"
+    for exists in (True, False):
+        names = [source.name for source in discover_sources(start_discovery(load_config(file)))]
+        assert ("command/default/db" in names) == exists
+        cluster.kubectl("delete", "deployment", "db", "--ignore-not-found")
+
+
+@pytest.mark.hours
+def test_claims_come_and_go(cluster: Plane, tmp_path: Path) -> None:
+    (tmp_path / "k3s-w1/srv/db").mkdir()
+    (tmp_path / "k3s-w1/srv/db/postmaster.pid").write_text("1")
+    add_claim(cluster, "db", Path("/srv/db"))
+    drkit(*INIT, "--spare", "192.0.2.7", "--dns-command", "true")
+    assert "deep-verification/volumes/default/db" in risks()
+
+    add_claim(cluster, "raw", Path("/dev/raw"), volumeMode="Block")
+    cluster.kubectl("patch", "pvc", "db", "-p", '{"metadata": {"finalizers": null}}')
+    cluster.kubectl("delete", "pvc", "db")
+    assert "volumes/default/db shrank (no longer found)" in drkit("backup").stdout
+    with sink() as inbox:
+        find_config(None).with_name("k3s.notify-url").write_text(f"json://{inbox.address}/")
+        drkit("schedule", "once", "notify")
+        assert "the volume default/raw" in str(inbox.sent)
+    (hint,) = (hint for subject, hint in risks().items() if subject.startswith("shrinkage"))
+    drkit(*shlex.split(hint, comments=True)[1:], "--confirm", "k3s")
+    drkit("init", "--skip-volume", "default/r*", "--skip-volume", "default/db")  # its volume was retained
+    take_escrow_away()
+    drkit("status")

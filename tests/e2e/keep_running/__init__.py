@@ -1,0 +1,1 @@
+"""Scheduled jobs run unattended, and the user follows their alerts."""

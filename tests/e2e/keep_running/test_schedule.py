@@ -1,0 +1,218 @@
+"""``drkit schedule`` end to end, with real backups, downtime and crashes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from drkit.common.clock import format_timestamp
+from drkit_lab.storage_box_server import BorgServer
+from tests.support.http_sink import sink
+from tests.support.processes import descendants, find_descendant, is_alive
+from tests.support.runbooks import pages
+from tests.support.schedule.schedulers import (
+    BACKUP,
+    job_record_path,
+    job_status,
+    running_scheduler,
+    simulate_downtime,
+    stop_scheduler,
+)
+from tests.support.site import PASSPHRASE, Site
+from tests.support.vault.remote_backups import LARGE_TABLE_SQL, ssh_options
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+NIGHTLY = ', schedule: "0 3 * * *"'
+BACKUP_ONLY = "schedule: {notify: null, prune: null, verify: null, verify_deep: null}"
+
+
+def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    simulate_downtime(site)
+    with running_scheduler(site) as child:
+        until(lambda: json.loads(job_record_path(site).read_text())["last"] is not None)
+        logs = stop_scheduler(child)
+    (point,) = site.points()
+    assert point["complete"]
+    events = [line["event"] for line in logs if "event" in line]
+    assert [event["change"] for event in events] == ["missed", "success"]
+    assert events[0]["missed"] == 2
+    assert point["id"] in events[1]["summary"]
+    assert all({"time", "level", "message"} <= set(line) for line in logs)
+    assert any(line.get("job") == BACKUP and "database/a: done" in line["message"] for line in logs)
+    assert PASSPHRASE not in json.dumps(logs) + job_record_path(site).read_text()
+    status = job_status(site)
+    assert (status["health"], status["last"]["exit_code"], status["running_since"]) == ("ok", 0, None)
+    assert status["next"] > format_timestamp(datetime.now(UTC))
+    text = site.run("schedule", "show").out
+    assert "SCHEDULER NOT RUNNING" in text
+    assert f"done: recovery point {point['id']}" in text
+    with running_scheduler(site) as child:
+        stop_scheduler(child)
+    assert len(site.points()) == 1
+
+
+@pytest.mark.hours
+def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
+    site: Site, small_database: str, borg_server: BorgServer
+) -> None:
+
+    def run_once() -> dict[str, Any]:
+        """Run the scheduler for one attempt, make the retry due immediately, and return the job record."""
+        before = json.loads(job_record_path(site).read_text())["last"]
+        with running_scheduler(site) as child:
+            until(lambda: json.loads(job_record_path(site).read_text())["last"] != before)
+            stop_scheduler(child)
+        state: dict[str, Any] = json.loads(job_record_path(site).read_text())
+        if state["retry_at"]:
+            job_record_path(site).write_text(json.dumps({**state, "retry_at": format_timestamp(datetime.now(UTC))}))
+        return state
+
+    with sink() as receiver:
+        (site.path / "people").write_text(f"json://{receiver.address}/")
+        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}], events: [failure, recovery]}}"
+        site.write(
+            {"a": small_database},
+            url=borg_server.url("db"),
+            vault=ssh_options(borg_server) + NIGHTLY,
+            extra_yaml=settings,
+        )
+        site.run("backup")
+        simulate_downtime(site)
+        borg_server.stop()
+        assert [run_once()["last"]["exit_code"] for _ in range(3)] == [10, 10, 10]
+        borg_server.restart()
+        assert run_once()["last"]["exit_code"] == 0
+        assert [json.loads(request.body)["type"] for request in receiver.sent] == ["failure", "success"]
+    assert len(site.points()) == 2
+
+
+def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
+    site: Site, database: Callable[..., str], small_database: str
+) -> None:
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    site.run("backup")
+    before = site.archives()
+    simulate_downtime(site)
+    with running_scheduler(site) as child:
+        until(lambda: find_descendant(child.pid, "pg_dump") is not None)
+        started = descendants(child.pid)
+        logs = stop_scheduler(child)
+        assert not any(is_alive(pid) for pid in started)
+    assert [line["event"]["change"] for line in logs if "event" in line] == ["missed", "interrupted"]
+    assert site.archives() == before
+    status = job_status(site)
+    assert (status["last"]["outcome"], status["consecutive_failures"]) == ("interrupted", 0)
+    with running_scheduler(site) as child:
+        until(lambda: len(site.points()) == 2, every=0.5)
+        until(lambda: json.loads(job_record_path(site).read_text())["running"] is None)
+        logs = stop_scheduler(child)
+    assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
+
+
+@pytest.mark.hours
+def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
+    site.write({"bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    simulate_downtime(site)
+    with running_scheduler(site) as child:
+        until(lambda: find_descendant(child.pid, "pg_dump") is not None)
+        started = descendants(child.pid)
+        child.kill()
+        until(lambda: not any(is_alive(pid) for pid in started))
+    assert job_status(site)["running_since"] is None
+    with running_scheduler(site) as child:
+        until(lambda: json.loads(job_record_path(site).read_text())["health"] == "ok")
+        logs = stop_scheduler(child)
+    assert [line["event"]["change"] for line in logs if "event" in line] == ["failure", "recovery"]
+    (point,) = site.points()
+    assert {name.split(".")[1] for name in site.archives()} == {point["id"]}
+
+
+def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    with running_scheduler(site) as child:
+        assert child.stderr is not None
+        until(job_record_path(site).exists)
+        valid = site.config.read_text()
+        site.config.write_text(valid.replace("0 3 * * *", "0 3 * *"))
+        lines = iter(child.stderr.readline, "")
+        message = next(line for line in lines if "cannot be used" in line)
+        assert "schedule" in message
+        assert json.loads(job_record_path(site).read_text())["cron"] == "0 3 * * *"
+        site.config.write_text(valid.replace("0 3 * * *", "30 4 1 1 *").replace("prune: null", 'prune: "0 1 1 1 *"'))
+        assert "reloading" in next(line for line in lines if "cannot be used" not in line)
+        assert "scheduled 2 jobs: backup/databases, prune" in next(lines)
+        until(lambda: json.loads(job_record_path(site).read_text())["cron"] == "30 4 1 1 *")
+        stop_scheduler(child)
+
+
+@pytest.mark.hours
+def test_job_with_a_broken_configuration_alerts_the_user(site: Site, small_database: str) -> None:
+    with sink() as inbox:
+        (url := site.config.with_name("notify")).write_text(f"json://{inbox.address}/")
+        settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: {url}}}]}}"
+        site.write({"a": small_database}, vault=', schedule: "* * * * *"', extra_yaml=settings)
+        with running_scheduler(site) as child:
+            until(job_record_path(site).exists)
+            site.config.write_bytes(b"vaults: [\xff")
+            until(lambda: site.config.name in str(inbox.sent), 150)
+            assert child.stderr is not None
+            assert any("cannot be used" in line for line in child.stderr)
+            stop_scheduler(child)
+
+
+def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY)
+    with running_scheduler(site) as child:
+        refused = site.run("schedule", "run", expect=11)
+        assert f"process {child.pid} (drkit schedule run" in refused.err
+        assert f"scheduler: process {child.pid}" in site.run("schedule", "show").out
+        assert site.run("schedule", "show", "--json").json()["scheduler"]["running"] is True
+        assert child.poll() is None
+
+
+@pytest.mark.hours
+def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
+    address = site.path / "from-0.dsn"
+    valid = address.read_text()
+    address.write_text("postgresql://nobody@127.0.0.1:1/nothing")
+    simulate_downtime(site)
+    with running_scheduler(site) as child:
+        until(lambda: json.loads(job_record_path(site).read_text())["last"] is not None)
+        logs = stop_scheduler(child)
+    assert [line["event"]["change"] for line in logs if "event" in line] == ["missed", "failure"]
+    status = job_status(site)
+    assert (status["health"], status["last"]["exit_code"]) == ("failing", 3)
+    address.write_text(valid)
+    printed = [result.out for result in site.run_runbook(pages()["scheduled-job"])]
+    assert "FAILED: every source failed" in printed[0]
+    assert "everything is intact" in printed[-1]
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+@pytest.mark.parametrize("name", ["drkit", 'a "b" %h $HOME\'s'])
+def test_unit_is_sandboxed_and_passes_systemd_analyze(site: Site, small_database: str, name: str) -> None:
+    site.path /= name
+    site.path.mkdir()
+    site.write({"a": small_database}, vault=NIGHTLY)
+    unit = site.path.parent / "drkit.service"
+    unit.write_text(site.run("schedule", "unit").out)
+    result = subprocess.run(
+        ["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+    lines = unit.read_text().splitlines()
+    assert {"NoNewPrivileges=yes", "ProtectSystem=strict", "KillMode=mixed", "OOMPolicy=continue"} <= set(lines)
+    if os.environ.get("USER", "root") == "root":
+        assert "User=root" in lines

@@ -1,0 +1,91 @@
+"""``drkit schedule once`` records, notifies and pings like drkit's own scheduler."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.support.http_sink import Sink, sink
+from tests.support.processes import descendants, find_descendant, is_alive
+from tests.support.schedule.nightly import NIGHTLY
+from tests.support.site import PASSPHRASE, Site, finish
+from tests.support.vault.remote_backups import LARGE_TABLE_SQL
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+BACKUP = "backup/databases"
+NOTIFY_CONFIG = (
+    "notify: {urls: [{env: NOTIFY_URL}], ping: {backup: {env: PING_URL}}}\nschedule: {time_zone: Europe/Berlin}"
+)
+
+
+@pytest.fixture
+def receiver() -> Iterator[Sink]:
+    """Run a receiver for notifications and pings."""
+    with sink() as server:
+        yield server
+
+
+def _drain(receiver: Sink) -> list[str]:
+    """Return and clear the ping paths and notification types received so far."""
+    received = [json.loads(request.body)["type"] if request.path == "/" else request.path for request in receiver.sent]
+    receiver.sent.clear()
+    return received
+
+
+def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
+    result = site.run("schedule", "once", BACKUP)
+    (point,) = site.points()
+    logs = [json.loads(line) for line in result.err.splitlines()]
+    assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
+    assert point["id"] in logs[-1]["message"]
+    assert point["id"] in receiver.sent[-1].body
+    assert _drain(receiver) == ["/switch/start", "/switch"]
+
+    site.vault.rename(site.path / "elsewhere")
+    site.run("schedule", "once", BACKUP, expect=10)
+    assert _drain(receiver) == ["/switch/start", "/switch/fail", "failure"]
+    site.run("schedule", "once", BACKUP, expect=10)
+    assert _drain(receiver) == ["/switch/start", "/switch/fail"]
+    (site.path / "elsewhere").rename(site.vault)
+    result = site.run("schedule", "once", BACKUP)
+    assert _drain(receiver) == ["/switch/start", "/switch", "success"]
+    assert PASSPHRASE not in result.out + result.err
+    assert "no job drills is scheduled" in site.run("schedule", "once", "drills", expect=2).err
+
+
+@pytest.mark.hours
+def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
+    site: Site, database: Callable[..., str], small_database: str, receiver: Sink
+) -> None:
+    site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
+    site.run("schedule", "once", BACKUP)
+    before = site.archives()
+    child = site.start("schedule", "once", BACKUP)
+    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
+    started = descendants(child.pid)
+    child.send_signal(signal.SIGTERM)
+    assert finish(child).status == 130
+    assert not any(is_alive(pid) for pid in started)
+    assert site.archives() == before
+    _drain(receiver)
+
+    child = site.start("schedule", "once", BACKUP)
+    until(lambda: find_descendant(child.pid, "pg_dump") is not None)
+    child.kill()
+    child.communicate()
+    _drain(receiver)
+    result = site.run("schedule", "once", BACKUP)
+    logs = [json.loads(line) for line in result.err.splitlines()]
+    assert [line["event"]["outcome"] for line in logs if "event" in line] == ["crashed", "done"]
+    assert _drain(receiver) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]

@@ -1,0 +1,1 @@
+"""The lab behaves like the real parts that it stands in for."""

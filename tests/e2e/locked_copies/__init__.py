@@ -1,0 +1,1 @@
+"""Backups are copied to a locked bucket, and restored from it."""

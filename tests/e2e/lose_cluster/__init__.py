@@ -1,0 +1,1 @@
+"""A cluster is lost, and is rebuilt on new machines."""

@@ -1,0 +1,1 @@
+"""The WAL is archived, and a database is recovered to a moment."""

@@ -1,0 +1,1 @@
+"""A restore or an upgrade is tried beside the running cluster."""

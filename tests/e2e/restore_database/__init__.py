@@ -1,0 +1,1 @@
+"""A database is dumped, verified and restored."""

@@ -1,0 +1,157 @@
+"""``verify --deep`` loads the dump of each preset in each kind of sandbox, and blames only a dump that is bad."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from docker import DockerClient
+
+from drkit.common.errors import CannotRestoreHere, PreflightFailed, VerificationFailed
+from drkit.common.findings import Finding
+from drkit.common.sandbox.docker_client import LABEL
+from drkit.common.sandbox.supervisor import BUBBLEWRAP, LANDLOCK
+from drkit.interfaces.trial_restore import try_restore
+from drkit.vault.points.descriptor import SourceEntry
+from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.kube.database_servers import PASSWORD, mongo_server, redis_server, run_sql, sql_server
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.volume_image import build_image
+from tests.support.security.sandboxes import use_sandbox
+from tests.support.site import Site
+from tests.support.vault.verify_source import ContentReport, verify_source
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def pod(tmp_path: Path) -> Iterator[CommandPod]:
+    with command_pod(tmp_path) as running:
+        yield running
+
+
+def back_up_one_record(pod: CommandPod, preset: str) -> SourceEntry:
+    data = pod.scratch.parent / "data"
+    if preset == "sqlite":
+        pod.run("python3", "-c", f"import sqlite3; sqlite3.connect('{data}').execute('CREATE TABLE t AS SELECT 1')")
+        return pod.back_up(preset=preset, path=str(data))
+    if preset == "redis":
+        with redis_server(pod) as cli:
+            pod.run(*cli, "set", "key", "content")
+            return pod.back_up(preset=preset)
+    if preset == "mongodb":
+        with mongo_server(pod, data, replica_set=False) as login:
+            pod.run("mongoimport", *login, stdin="{}")
+            return pod.back_up(preset=preset)
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, preset, data):
+        run_sql(pod, preset, "CREATE DATABASE app; CREATE TABLE app.t SELECT 1 n")
+        return pod.back_up(preset=preset)
+
+
+@pytest.mark.parametrize("preset", ["mariadb", "mysql", "mongodb", "redis", "sqlite"])
+def test_dump_loads_under_landlock(pod: CommandPod, monkeypatch: pytest.MonkeyPatch, preset: str) -> None:
+    """Pods and the systemd unit have no other sandbox."""
+    use_sandbox(monkeypatch, LANDLOCK)
+    entry = back_up_one_record(pod, preset)
+    assert sum(entry.details["counts"].values()) == 1
+    assert pod.verify(entry) == ContentReport()
+
+
+@pytest.mark.parametrize("mechanism", [BUBBLEWRAP, LANDLOCK])
+def test_dump_reaches_no_file_and_no_network(
+    pod: CommandPod, lab_directory: Path, monkeypatch: pytest.MonkeyPatch, mechanism: str
+) -> None:
+    use_sandbox(monkeypatch, mechanism)
+    outside = lab_directory / f"outside-{mechanism}"
+    outside.mkdir()
+    outside.chmod(0o777)
+    (outside / "secret").write_text("1")
+    (outside / "secret").chmod(0o666)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        attack = f"""DELETE FROM app.t; SELECT 1 INTO OUTFILE '{outside}/planted'; system touch {outside}/planted;
+            LOAD DATA INFILE '{outside}/secret' INTO TABLE app.t;
+            LOAD DATA LOCAL INFILE '{outside}/secret' INTO TABLE app.t;
+            INSTALL SONAME 'ha_federatedx';
+            CREATE TABLE app.f ENGINE = FEDERATED CONNECTION = 'mysql://u@127.0.0.1:{listener.getsockname()[1]}/a/b';\n"""
+        attack = re.sub(r"\n +", "\n", attack)  # the client opens a local file only if LOAD starts the statement
+        entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": f"{attack}-- end".encode()})
+        assert pod.verify(entry).problems == ("app.t has 0 of 1 rows",)
+        listener.settimeout(0)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+    assert not (outside / "planted").exists()
+
+
+def test_only_a_damaged_snapshot_is_blamed(pod: CommandPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DOCKER_HOST", "unix:///nowhere")
+    entry = back_up_one_record(pod, "redis")
+    with pytest.raises(VerificationFailed, match="cannot be restored"):
+        pod.verify(pod.edit_dump(entry, {b"content": b"changed"}))
+    with pytest.raises(PreflightFailed, match="no room"):
+        pod.verify(entry.replace(size=2**60))
+    with pytest.raises(PreflightFailed, match=r"redis-server 4\.9 is not installed") as missing:
+        pod.verify(entry.replace(details={**entry.details, "series": "4.9"}))
+    assert "redis-server=4.9, and add DIR/bin to verify.bin_dirs" in missing.value.hint
+
+
+def test_dump_that_hangs_is_stopped(pod: CommandPod, lab_directory: Path) -> None:
+    entry = pod.edit_dump(back_up_one_record(pod, "mariadb"), {b"-- end": b"DO SLEEP(600);\n-- end"})
+    (staging := lab_directory / "hanging").mkdir()
+    settings = {"staging": staging, "verify": {"bin_dirs": pod.env["PATH"].split(":")[:1]}}
+    (finding,) = try_restore(
+        lambda: (Finding(message=text) for text in verify_source(pod.vault, entry, **settings).problems), 4
+    )
+    assert (finding.exit_code, finding.message) == (16, "no progress for 4 s")
+    until(lambda: not list(staging.iterdir()))
+
+
+def test_own_commands_are_never_run(pod: CommandPod) -> None:
+    with pytest.raises(CannotRestoreHere):
+        pod.verify(pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]}))
+
+
+@pytest.mark.docker
+@pytest.mark.hours
+@pytest.mark.timeout(COLD_START_SECONDS)
+@pytest.mark.parametrize("preset", ["mariadb", "sqlite"])
+def test_image_of_the_source_replaces_missing_programs(
+    pod: CommandPod, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch, preset: str
+) -> None:
+    monkeypatch.setattr("drkit.sources.commands.scratch_programs._find_all", lambda *_: [])
+    image = pod.pod["spec"]["containers"][0]["image"] = build_image(docker_engine)
+    entry = back_up_one_record(pod, preset)
+    if preset == "mariadb":
+        with pytest.raises(PreflightFailed, match=r"is mariadbd .+ instead of mariadbd 5\.5") as moved:
+            pod.verify(entry.replace(details={**entry.details, "series": "5.5"}))
+        entry = entry.replace(details={**entry.details, "series": re.findall(r"\d+\.\d+", moved.value.message)[0]})
+    assert pod.verify(entry) == ContentReport()
+    assert not docker_engine.containers.list(all=True, filters={"label": LABEL, "ancestor": image})
+
+
+@pytest.mark.hours
+@pytest.mark.parametrize("megabytes", [20, 80, 150])
+def test_small_disk_is_not_blamed_on_postgresql(
+    site: Site, database: Callable[..., str], lab_directory: Path, megabytes: int
+) -> None:
+    """The disk is too small for an empty server, for the database, and for what its load writes."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    script = """create table t as select g, repeat('x', 1500) from generate_series(1, 20000) g;
+        create table n as select 1 as n;
+        create materialized view grown as select repeat('x', 1500) from n, generate_series(1, n);
+        update n set n = 100000"""
+    site.write({"shop": database(script)})
+    site.run("backup")
+    (small := lab_directory / f"small-{megabytes}").mkdir()
+    mount = f'mount -t tmpfs -o size={megabytes}m none {small} && TMPDIR={small} exec "$@"'
+    site.wrapper = ("unshare", "--mount", "sh", "-c", mount, "sh")
+    assert (
+        "a larger disk"
+        in site.run("verify", "--deep", "--json", expect=16).json()["read_not_restored"]["database/shop"]
+    )

@@ -1,0 +1,1 @@
+"""Drills measure failovers, and hardening shortens them."""

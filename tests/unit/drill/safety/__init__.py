@@ -1,1 +1,0 @@
-"""Tests for the safety checks that run before a drill."""

@@ -1,1 +1,0 @@
-"""Tests for watching a cluster during a drill."""

@@ -1,0 +1,71 @@
+"""A backup is not safe while its only copy, or the only copy of its keys, shares the fate of the original."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from drkit.common import state
+from drkit.common.clock import parse_timestamp
+from drkit.config.model import Config
+from drkit.service.monitor.cluster_status import (
+    AT_RISK,
+)
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import EscrowFacts
+from drkit.service.monitor.storage_location import find_onsite_vaults, is_on_network
+from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
+from tests.support.builders import source
+from tests.support.monitor.facts import GOOD_POINT, finding_keys, make_facts
+
+
+def configure(vault: dict[str, Any], **sections: Any) -> Config:
+    remote = {"url": "ssh://192.0.2.9/./a", "passphrase": {"env": "X"}, "schedule": "0 3 * * *"}
+    cluster = {"servers": [{"name": "k3s-1", "address": "192.0.2.77"}]}
+    return Config.model_validate(
+        {"cluster": cluster, "vaults": {"cluster": remote, "databases": remote | vault}, **sections}
+    )
+
+
+def risks(**facts: Any) -> list[str]:
+    return finding_keys(assess_status(make_facts(GOOD_POINT, **facts)), AT_RISK)
+
+
+@pytest.mark.parametrize("url", ["/backups", "ssh://127.0.0.1/./a", "ssh://root@192.0.2.77:2222/./a"])
+def test_onsite_vault_is_a_risk_unless_the_same_source_has_another_copy(url: str) -> None:
+    config = configure({"url": url})
+    onsite = find_onsite_vaults(config, [source(), source("datastore", vault="cluster")])
+    assert risks(onsite_vaults=onsite) == ["onsite/databases"]
+    assert not find_onsite_vaults(config, [source(), source(vault="cluster")])
+    assert not find_onsite_vaults(configure({"url": url, "offsite": True}), [source()])
+
+
+def test_innermost_mount_decides() -> None:
+    mounts = "/dev/sda / ext4 rw\n//box/a /mnt/my\\040box cifs rw\n/dev/sdb /mnt/my\\040box/disk xfs rw\n"
+    assert is_on_network(Path("/mnt/my box/vault"), mounts)
+    assert not is_on_network(Path("/mnt/my box/disk/vault"), mounts)
+    assert not is_on_network(Path("/mnt/my box2"), mounts)
+
+
+def test_next_backup_must_be_scheduled() -> None:
+    assert risks(scheduler=read_scheduler_facts(configure({}))) == ["scheduler"]
+    assert risks(scheduler=read_scheduler_facts(configure({}, schedule={"external": True}))) == []
+    with state.exclusive_lock(lock_name("cluster"), "drkit schedule run", 0, RuntimeError, lambda _: None):
+        assert risks(scheduler=read_scheduler_facts(configure({}))) == []
+        assert risks(scheduler=read_scheduler_facts(configure({"schedule": None}))) == ["scheduler/databases"]
+
+
+@pytest.mark.parametrize(
+    "flaw",
+    [
+        {"missing": ("k3s-token",)},
+        {"local_file": "/root/b.age"},
+        {"error": "bad key"},
+        {"has_old_config": True},
+        {"was_opened": False},
+    ],
+)
+def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
+    assert risks(escrow=EscrowFacts(parse_timestamp("2026-03-01T00:00:00Z"), **flaw)) == ["escrow"]
