@@ -31,7 +31,7 @@ from tests.support.lab.admin_machine import build_admin_image
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres import stand_in_image, versions
-from tests.support.postgres.small_schema import SMALL_SCHEMA
+from tests.support.postgres.schemas import SMALL_SCHEMA
 from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable

@@ -21,10 +21,16 @@ from drkit.sources.volumes.files import unpack_files
 from drkit.sources.volumes.job import VolumeMounts, build_job
 from drkit.sources.volumes.repository_routes import RelayedRoute
 from drkit.vault.borg import BorgVault, find_borg
-from tests.contract.volumes.conftest import direct, node_host, over_ssh, proxy, site  # noqa: F401 - fixtures
 from tests.support.restore.step_runner import make_config
 from tests.support.tcp_proxy import CuttingProxy
 from tests.support.vault.several_vaults import Source
+from tests.support.volume_fixtures import (
+    direct,  # noqa: F401 - fixtures
+    node_host,  # noqa: F401 - fixtures
+    over_ssh,  # noqa: F401 - fixtures
+    proxy,  # noqa: F401 - fixtures
+    site,  # noqa: F401 - fixtures
+)
 from tests.support.volume_site import VolumeSite
 
 # ruff: noqa: F811 - a test names the imported fixtures

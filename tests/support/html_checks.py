@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
+
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 browser_needed = pytest.mark.skipif(not any(map(shutil.which, _BROWSERS)), reason="no Chromium on this machine")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -61,3 +63,14 @@ def find_descendants(pid: int, program: str) -> Iterator[int]:
         names = line[3:4] if line[2:3] == [guard.__file__] else line[:2]
         if any(Path(name).name == program for name in names):
             yield child
+
+
+def stderr_so_far(child: subprocess.Popen[str]) -> str:
+    """Return everything that the command has written to stderr, without blocking."""
+    assert child.stderr is not None
+    output = getattr(child, "stderr_so_far", "")
+    os.set_blocking(child.stderr.fileno(), False)
+    with suppress(BlockingIOError):
+        output += os.read(child.stderr.fileno(), 65536).decode()
+    child.stderr_so_far = output  # type: ignore[attr-defined]
+    return output

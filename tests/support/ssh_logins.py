@@ -28,3 +28,7 @@ def failure(node: SshNode) -> NodeUnreachable:
     assert excinfo.value.hint
     node.close()
     return excinfo.value
+
+
+def new_node(host: BorgServer, **changed: object) -> SshNode:
+    return SshNode("w1", "127.0.0.1", host_ssh_settings(host, **changed))

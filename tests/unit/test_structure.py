@@ -7,6 +7,7 @@ import re
 from contextlib import redirect_stdout
 from graphlib import TopologicalSorter
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -21,6 +22,36 @@ SOURCES = {
     for path in (ROOT / package).rglob("*.py")
     if "demo" not in path.parts
 }
+
+
+def _words(name: str) -> set[str]:
+    """Return the words of a name such as ``wal_streams``, each in the singular."""
+    return {re.sub("ies$", "y", word).removesuffix("s") for word in name.split("_")}
+
+
+def test_no_file_repeats_the_name_of_its_directory() -> None:
+    assert _words("copies") <= _words("copy_index")
+
+    repeating = [path for path in map(Path, SOURCES) if _words(path.parent.name) <= _words(path.stem)]
+    assert repeating == []
+
+
+def test_unit_tests_mirror_the_packages() -> None:
+    unit_tests = ROOT / "tests/unit"
+    directories = {file.parent.relative_to(unit_tests) for file in unit_tests.rglob("test_*.py")}
+
+    without_package = {path for path in directories if not (ROOT / "drkit" / path / "__init__.py").exists()}
+    assert without_package == {Path("lab")}
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """What several tests need belongs in ``tests/support``, so that each test module can change on its own."""
+    graph = grimp.build_graph("tests", cache_dir=None)
+    test_modules = {module for module in graph.modules if re.search(r"\.(test_\w+|conftest)$", module)}
+    assert __name__ in test_modules
+
+    imported = {module for module in test_modules if graph.find_modules_that_directly_import(module)}
+    assert imported == set()
 
 
 def test_text_and_names_use_standard_terms() -> None:

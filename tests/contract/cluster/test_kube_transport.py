@@ -27,7 +27,7 @@ from drkit.common.errors import KubeRefused, KubeUnreachable
 from tests.contract.node_suite import shell_host
 from tests.support.kube.api_server import CONFIG_MAPS, memory_api
 from tests.support.kube.credentials import CERTIFICATE, KEY
-from tests.support.ssh_nodes import new_node
+from tests.support.ssh_logins import new_node
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -25,8 +25,7 @@ from drkit.drill.probes.prober import EchoServer
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
 from tests.support.processes import descendants
-from tests.support.ssh_logins import failure
-from tests.support.ssh_nodes import new_node
+from tests.support.ssh_logins import failure, new_node
 from tests.support.waiting import until
 
 

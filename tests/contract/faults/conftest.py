@@ -11,9 +11,8 @@ from docker import DockerClient
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults.base import FaultContext
 from drkit_lab.image_build import ensure_node
+from tests.support.drill.faults import RUN
 from tests.support.lab.machine import NAME, Machine, boot_machine
-
-RUN = "20261122T024500Z-of-the-test"
 
 
 @pytest.fixture(autouse=True)

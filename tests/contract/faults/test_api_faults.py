@@ -22,7 +22,7 @@ from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.contract.fault_suite import LONG
-from tests.contract.faults.conftest import RUN
+from tests.support.drill.faults import RUN
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.waiting import until
 

@@ -30,8 +30,7 @@ from drkit.providers.hetzner.power import HetznerPower
 from drkit.providers.power_control import ProviderRevert
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
-from tests.contract.faults.conftest import RUN
-from tests.support.drill.provider_faults import CLUSTER, TARGET_NODE, is_detached, is_off, leftover_notes
+from tests.support.drill.faults import CLUSTER, RUN, TARGET_NODE, is_detached, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster, not_none
 from tests.support.hetzner.restore_steps import TOKEN

@@ -21,9 +21,8 @@ from drkit.drill.resolved_scenario import Injection
 from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, SHORT
-from tests.contract.faults.conftest import RUN
 from tests.contract.node_fault_suite import NodeFaultSuite
-from tests.support.drill.provider_faults import TARGET_NODE, is_detached, is_off
+from tests.support.drill.faults import RUN, TARGET_NODE, is_detached, is_off
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
 from tests.support.hetzner.restore_steps import TOKEN

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from drkit.drill.faults.cleanup import revert_leftovers
-from tests.contract.faults.conftest import RUN
+from tests.support.drill.faults import RUN
 from tests.support.lab.machine import NAME, PEER, SMALL_DISK, Machine
 from tests.support.waiting import until
 

@@ -18,8 +18,7 @@ from drkit.drill.resolved_scenario import Injection
 from drkit.drill.revert import lock_drills
 from drkit.providers.hetzner.power import HetznerPower
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
-from tests.contract.faults.conftest import RUN
-from tests.support.drill.provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
+from tests.support.drill.faults import CLUSTER, RUN, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
 from tests.support.hetzner.restore_steps import TOKEN

@@ -28,8 +28,7 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
     topology,
 )
-from tests.support.hetzner.rehearsal_config import CONFIG
-from tests.support.hetzner.resources import FUTURE, create_first_server, find_resource
+from tests.support.hetzner.resources import CONFIG, FUTURE, create_first_server, find_resource
 from tests.support.hetzner.restore_steps import run_restore_steps
 
 PAST = "2020-01-01T00:00:00Z"

@@ -25,7 +25,7 @@ from drkit.steps.restore_journal import RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
-from tests.support.hetzner.rehearsal_config import CONFIG
+from tests.support.hetzner.resources import CONFIG
 from tests.support.http_sink import Sink, sink
 from tests.support.restore.step_runner import make_plan, summary_of, write_journal
 

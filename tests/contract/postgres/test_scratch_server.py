@@ -22,7 +22,7 @@ from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.scratch.start import start_scratch_server
 from drkit.sources.postgres.verify_dump import create_scratch_database
 from drkit_lab.postgres import LabPostgres
-from tests.support.postgres.small_schema import SMALL_SCHEMA
+from tests.support.postgres.schemas import SMALL_SCHEMA
 
 Start = Callable[[], AbstractContextManager[ScratchServer]]
 

@@ -10,7 +10,7 @@ from drkit.cluster import k3s
 from tests.support import ROOT
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.k3s.installations import DATASTORES, ENDPOINT, ETCD, INSTALLATIONS, POSTGRESQL, Host
-from tests.support.restore.new_network import NETWORK, NEW
+from tests.support.k3s.rewritten_files import NETWORK, NEW
 from tests.support.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
 
 MODES = ("etcd", "manifests")

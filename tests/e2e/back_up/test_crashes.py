@@ -9,8 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from drkit.sources.postgres.restore.staging_database import staging_name
-from tests.support.processes import descendants, find_descendant, is_alive
-from tests.support.running_command import stderr_so_far
+from tests.support.processes import descendants, find_descendant, is_alive, stderr_so_far
 from tests.support.site import Site, finish
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until

@@ -21,7 +21,7 @@ from drkit_lab.k3s.standin_build import GoModule
 from tests.support import ROOT
 from tests.support.monitor.metrics import parse_metrics, sample_status
 from tests.support.prometheus import pushgateway, query_api, run_prometheus
-from tests.support.schedule.nightly import NIGHTLY
+from tests.support.schedule.scheduler_harness import NIGHTLY
 from tests.support.schedule.schedulers import BACKUP, running_scheduler, simulate_downtime, stop_scheduler
 from tests.support.site import Site
 from tests.support.waiting import until

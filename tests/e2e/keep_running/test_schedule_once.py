@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.http_sink import Sink, sink
 from tests.support.processes import descendants, find_descendant, is_alive
-from tests.support.schedule.nightly import NIGHTLY
+from tests.support.schedule.scheduler_harness import NIGHTLY
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until

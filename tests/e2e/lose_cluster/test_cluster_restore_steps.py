@@ -1,6 +1,6 @@
 """The API steps of a cluster restore: apply, suspend, patch, resume and verify objects.
 
-These tests use real API servers without nodes. See ``tests.e2e.lose_cluster.test_restore_cluster`` for restores with nodes.
+These tests use real API servers without nodes. See ``test_restore_cluster.py`` for restores with nodes.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
-from tests.support.postgres.complex_schema import COMPLEX_SCHEMA
+from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.postgres.stored_dumps import ARCHIVE, FixedDestination, SilentTask, dump_to_vault
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault

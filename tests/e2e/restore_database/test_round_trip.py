@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from drkit.cluster.sql.connection import libpq_environment
-from tests.support.postgres.complex_schema import COMPLEX_SCHEMA
+from tests.support.postgres.schemas import COMPLEX_SCHEMA
 from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

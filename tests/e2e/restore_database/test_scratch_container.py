@@ -15,7 +15,7 @@ from drkit.common.progress import PlainReporter
 from drkit.common.sandbox import docker_client
 from drkit.sources.postgres.scratch import container
 from tests.support.postgres.stand_in_image import docker, require_docker
-from tests.support.running_command import stderr_so_far
+from tests.support.processes import stderr_so_far
 from tests.support.site import Site, finish
 from tests.support.vault.remote_backups import LARGE_TABLE_SQL
 from tests.support.waiting import until

@@ -9,6 +9,8 @@ from drkit.drill.probes.sql_clients import create_sql_write_client
 from drkit.drill.record import ProbeResult
 from tests.support.drill.fake_servers import Target
 
+TLS_NAME = "primary.test"
+
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 
 

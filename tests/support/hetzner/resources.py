@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from drkit.config.model import Config
 from drkit.providers.base import DesiredResources, ProvisionedServer
 from drkit.providers.hetzner.provider import HetznerProvider
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
+
+CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})
 
 FUTURE = "2099-03-01T00:00:00Z"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from drkit.providers import naming
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.sources.k3s.restore.node_replacement import (
@@ -10,6 +11,15 @@ from drkit.sources.k3s.restore.node_replacement import (
 )
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.target.machines import NewNode
+
+NETWORK = {
+    "id": 7,
+    "name": "k3s-net",
+    "ip_range": "10.0.0.0/16",
+    "subnets": [{"ip_range": "10.0.0.0/24", "network_zone": "eu-central", "type": "cloud"}],
+    "routes": [],
+}
+NEW = naming.new_names(["mgr", "mgr2", "w1", "w2"], "restore-1", replace=False)
 
 TOKEN = "K10" + "a" * 64 + "::server:of-the-cluster"
 CONFIG = "/etc/rancher/k3s/config.yaml"

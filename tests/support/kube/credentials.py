@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 
-def _pair() -> tuple[bytes, bytes]:
+def create_key_pair() -> tuple[bytes, bytes]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "admin")])
     start = datetime(2020, 1, 1, tzinfo=UTC)
@@ -23,4 +23,4 @@ def _pair() -> tuple[bytes, bytes]:
     return certificate, pem
 
 
-CERTIFICATE, KEY = _pair()
+CERTIFICATE, KEY = create_key_pair()

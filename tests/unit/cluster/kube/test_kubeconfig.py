@@ -23,7 +23,7 @@ from drkit.cluster.kube.kubeconfig import (
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import mask
-from tests.support.kube.credentials import CERTIFICATE, KEY, _pair
+from tests.support.kube.credentials import CERTIFICATE, KEY, create_key_pair
 
 
 def _config(path: Path, user: Any = None, cluster: Any = None, **changed: Any) -> Path:
@@ -200,7 +200,7 @@ def test_missing_file_is_reported_with_a_hint(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("certificate", "key"),
-    [(b"no PEM", KEY), (CERTIFICATE, b"no PEM"), (CERTIFICATE, _pair()[1])],
+    [(b"no PEM", KEY), (CERTIFICATE, b"no PEM"), (CERTIFICATE, create_key_pair()[1])],
     ids=["no certificate", "no key", "another key"],
 )
 def test_invalid_certificate_and_key_pair_is_reported(tmp_path: Path, certificate: bytes, key: bytes) -> None:

@@ -13,8 +13,7 @@ from drkit.sources.postgres.client.programs import unprivileged_user
 from drkit_lab import postgres
 from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import generate_certificate
-
-TLS_NAME = "primary.test"
+from tests.support.drill.probe_clients import TLS_NAME
 
 
 @pytest.fixture(scope="session")

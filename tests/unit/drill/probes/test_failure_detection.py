@@ -31,7 +31,7 @@ from drkit.drill.resolved_scenario import (
 )
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit_lab.postgres import LabPostgres
-from tests.support.drill.prober_results import read_results, until
+from tests.support.drill.prober import read_results, until
 from tests.support.postgres.standby import standby
 from tests.support.tcp_proxy import cutting_proxy
 

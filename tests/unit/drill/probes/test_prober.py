@@ -20,32 +20,17 @@ from drkit.common import process
 from drkit.common.errors import ProberFailed
 from drkit.drill.probes.database import DATABASE, TABLE
 from drkit.drill.probes.prober import start_prober
-from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
+from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
-from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
+from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE, TCP, Probe
 from drkit_lab.postgres import LabPostgres
-from tests.support.drill.prober_results import read_results, until
+from tests.support.drill.prober import control, read_results, until
 from tests.support.processes import command_line, environment, is_alive
 
 
 @pytest.fixture
 def recorder(tmp_path: Path) -> Recorder:
     return Recorder(tmp_path / "record", time.monotonic())
-
-
-def control(every: float = 0.05) -> ConfiguredProbe:
-    return ConfiguredProbe(
-        Probe(
-            name="control",
-            kind=CONTROL,
-            where="the prober's parent",
-            every=every,
-            timeout=30.0,
-            window=None,
-            session=True,
-        ),
-        ControlRequest(),
-    )
 
 
 def write_probe(server: LabPostgres) -> ConfiguredProbe:
@@ -144,7 +129,7 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
         import time
         from pathlib import Path
         from drkit.drill.probes.prober import start_prober
-        from tests.unit.drill.probes.test_prober import control
+        from tests.support.drill.prober import control
         prober = start_prober(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])
         print(prober.pid, flush=True)
         time.sleep(600)

@@ -23,9 +23,9 @@ from drkit.drill.probes.sql_clients import (
 )
 from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN, ProbeResult
 from drkit_lab.postgres import LabPostgres
+from tests.support.drill.probe_clients import TLS_NAME
 from tests.support.drill.probe_runner import run_probes
 from tests.support.waiting import until
-from tests.unit.drill.probes.conftest import TLS_NAME
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 PROBE = "it's a \\ probe"

@@ -19,7 +19,7 @@ from drkit.drill.record import OK, TUNNEL, Recorder
 from drkit.drill.resolved_scenario import TCP, Probe
 from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import cut_connection
-from tests.support.drill.prober_results import read_results, until
+from tests.support.drill.prober import read_results, until
 
 USER = pwd.getpwuid(os.geteuid()).pw_name
 

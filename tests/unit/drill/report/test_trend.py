@@ -21,7 +21,7 @@ from drkit.drill.report.suite import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
 from drkit_lab.plugin import PROVIDER
 from tests.support.drill import example, record_builder
-from tests.support.drill.hostile_text import EVIL
+from tests.support.html_checks import EVIL
 
 
 def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:

@@ -15,7 +15,7 @@ from drkit.drill.report import verdict_page
 from drkit.drill.verdict import PASSED, Verdict
 from tests.support import html_checks
 from tests.support.drill import example
-from tests.support.drill.hostile_text import EVIL
+from tests.support.html_checks import EVIL
 
 
 def _charts(verdict: Verdict) -> tuple[str, str]:

@@ -11,7 +11,7 @@ from drkit.drill.report import verdict_text
 from drkit.drill.report.suite import SkippedScenario, SuiteResult, render_suite
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
-from tests.support.drill.hostile_text import EVIL
+from tests.support.html_checks import EVIL
 
 _NO_LOSS = "none of 1262 acknowledged writes lost"
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
-from tests.support.restore.new_network import NETWORK, NEW
+from tests.support.k3s.rewritten_files import NETWORK, NEW
 from tests.support.restore.simulated_restore import (
     CONFIG,
     MANIFESTS_DIRECTORY,

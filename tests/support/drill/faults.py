@@ -1,10 +1,12 @@
-"""What a fault has done to a Hetzner server."""
+"""The run in which the tests inject faults, and what a fault has done to a Hetzner server."""
 
 from __future__ import annotations
 
 from drkit.drill.faults.revert_watchdog import note_file
 from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import client, not_none
+
+RUN = "20261122T024500Z-of-the-test"
 
 CLUSTER = "of-the-test"
 TARGET_NODE = "k3s-w1"
