@@ -147,7 +147,7 @@ def _measure_kill(testbed: Testbed, number: int, *, quick: bool) -> dict[str, fl
 
 def _write_until_killed(source: Testbed, seconds: float) -> list[float]:
     """Return the start time, and then the time at which each write was acknowledged."""
-    archiver = process.spawn(_drkit(source, "schedule", "archive"), env=os.environ, stderr=2)
+    archiver = process.spawn(_drkit(source, "schedule", "run", "--only-wal"), env=os.environ, stderr=2)
     postmaster = int((source.directory / "postgres/data/postmaster.pid").read_text().split()[0])
     try:
         with source.postgres.dsn(_NAME).connect() as session:

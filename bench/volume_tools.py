@@ -105,10 +105,10 @@ class Drkit(VolumeTool):
             raise DrkitError(f"drkit did not store the volumes on the direct route: {volumes}")
 
     def list_files(self) -> Program:
-        return self._drkit("points", "files", "latest", self._source)
+        return self._drkit("points", "show", "latest", "--files", self._source)
 
     def extract(self, path: str, directory: Path) -> Program:
-        return self._drkit("extract", "--only", self._source, "--path", path, "--into", str(directory))
+        return self._drkit("extract", "--only", self._source, "--path", path, "--output", str(directory))
 
     def restore(self) -> Program:
         return self._drkit("restore", "--only", self._source, "--to", "here")

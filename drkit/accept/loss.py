@@ -1,8 +1,9 @@
-"""``drkit accept-loss``: the user gives up data that drkit would otherwise protect, or keep reporting.
+"""``drkit accept``: the user gives up data that drkit would otherwise protect, or keep reporting.
 
 Each loss has a name, so that accepting one never accepts another:
 
 - ``rollback/VAULT``: the vault was restored from an older copy. Borg refuses it until then.
+- ``replaced/VAULT``: the vault was deleted or recreated. drkit refuses its address until then.
 - ``missing/POINT``, ``missing/VOLUME``, ``missing/wal``: archives were deleted or changed. Pruning stops until then.
 - ``history/SERVER``: a server was replaced or went back in time. Restores ask which state to use until then.
 - ``shrinkage/POINT``: a source lost half of its content. Retention keeps the last point with the data until then.
@@ -17,6 +18,7 @@ from functools import partial
 
 from drkit.accept.rollback import accept_rollback, is_rolled_back, list_sealed_points
 from drkit.backup.linked_repositories import find_missing_linked
+from drkit.backup.prepare_vaults import remove_vault_records
 from drkit.backup.shrinkage import shrinkage_findings, unaccepted_losses
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint, UsageError
@@ -25,6 +27,7 @@ from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.prune.survey_vaults import survey_vaults
 from drkit.sources.kinds import continuous_archives
+from drkit.vault.base import Vault
 from drkit.vault.points import signing
 from drkit.vault.points.accepted_losses import accept_shrinkage
 from drkit.vault.points.missing_archives import MissingArchive, recorded_archives
@@ -32,10 +35,11 @@ from drkit.vault.points.model import Point
 from drkit.vault.site import Site
 
 ROLLBACK = "rollback"
+REPLACED = "replaced"
 MISSING = "missing"
 SHRINKAGE = "shrinkage"
 HISTORY = "history"
-_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|{MISSING}/.+")
+_NAME = re.compile(rf"({ROLLBACK}|{SHRINKAGE}|{HISTORY})(/.+)?|({MISSING}|{REPLACED})/.+")
 """Missing archives may be an attack, so they cannot be accepted all at once."""
 
 
@@ -91,17 +95,34 @@ def only_reads_vaults(names: Sequence[str]) -> bool:
     return bool(names) and all(name.startswith(f"{MISSING}/") for name in names)
 
 
+def is_needed_on_every_machine(names: Sequence[str]) -> bool:
+    """Return whether the losses are replaced vaults, of which each machine has its own records.
+
+    With the Helm chart, all other losses are accepted only inside the cluster.
+
+    Raises:
+        UsageError: the names are of both sorts.
+    """
+    replaced = [name for name in names if name.startswith(f"{REPLACED}/")]
+    if replaced and len(replaced) < len(names):
+        raise UsageError(f"{replaced[0]} cannot be combined with other losses", "accept it first, on its own")
+
+    return bool(replaced)
+
+
 def _find_named(site: Site, names: Sequence[str], reporter: Reporter) -> list[_Loss]:
     losses: list[_Loss] = []
     for name in names:
         if not _NAME.fullmatch(name):
             raise UsageError(
-                f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER or rollback/VAULT",
-                "list the losses: drkit accept-loss",
+                f"{name}: expected shrinkage/POINT, missing/POINT, history/SERVER, replaced/VAULT or rollback/VAULT",
+                "list the losses: drkit accept",
             )
         cause, _, subject = name.partition("/")
         if cause == ROLLBACK:
             losses += _rollbacks(site, subject, reporter)
+        elif cause == REPLACED:
+            losses.append(_replacement(site, site.vault(subject), reporter))
         elif cause == SHRINKAGE:
             losses += _shrinkage(site, subject, reporter)
         elif cause == HISTORY:
@@ -126,6 +147,19 @@ def _rollbacks(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
             f"this gives up everything that vault {vault.name} no longer has",
             partial(accept_rollback, site, vault, lost, reporter),
         )
+
+
+def _replacement(site: Site, vault: Vault, reporter: Reporter) -> _Loss:
+    def forget_vault() -> None:
+        with site.lock_vaults([vault.name], "drkit accept", reporter):
+            remove_vault_records(vault.identity)
+
+    return _Loss(
+        f"{REPLACED}/{vault.name}",
+        "the repository and the recovery points that were at this address are given up",
+        f"this machine will no longer notice that vault {vault.name} was replaced or has lost recovery points",
+        forget_vault,
+    )
 
 
 def _missing(site: Site, reporter: Reporter) -> Iterator[_Loss]:
@@ -157,7 +191,7 @@ def _histories(site: Site, name: str, reporter: Reporter) -> Iterator[_Loss]:
 
 def _accept_missing(site: Site, archives: Iterable[MissingArchive], reporter: Reporter) -> None:
     """Record the acceptance on this machine only: the machine that prunes trusts no other with it."""
-    with site.lock_vaults(site.vaults, "drkit accept-loss", reporter):
+    with site.lock_vaults(site.vaults, "drkit accept", reporter):
         for missing in archives:
             record = recorded_archives(site.vaults[missing.vault], site.slug)
             before = record.read()

@@ -58,7 +58,7 @@ def accept_rollback(site: Site, vault: BorgVault, shown: Collection[str], report
         VerificationFailed: the address holds another repository, or more is lost by now; nothing was changed.
         DrkitError: the record could not be stored. This machine can read the vault anyway.
     """
-    with site.lock_vaults([vault.name], "drkit accept-loss", reporter), workspace(state.state_dir()) as directory:
+    with site.lock_vaults([vault.name], "drkit accept", reporter), workspace(state.state_dir()) as directory:
         view = vault.with_state_in(directory)
         repository_id = view.info().repository_id
         remaining, lost = _remaining_and_lost(site, view)
@@ -73,7 +73,7 @@ def accept_rollback(site: Site, vault: BorgVault, shown: Collection[str], report
             local_state.adopt_state(vault.paths, view.paths, repository_id)
             error.hint += (
                 "\nthis machine can restore from the vault now; before any backup, fix the error and run:"
-                f" drkit accept-loss rollback/{vault.name}"
+                f" drkit accept rollback/{vault.name}"
             )
             raise
         local_state.adopt_state(vault.paths, view.paths, repository_id)

@@ -88,7 +88,7 @@ def _missing_error(missing: Sequence[tuple[str, str]]) -> VerificationFailed:
     names = " ".join(dict.fromkeys(f"missing/{source}" for source, _ in missing))
     return VerificationFailed(
         "\n  ".join(["archives of volumes are missing or changed; no space was freed there", *lines]),
-        f"to recover them: drkit runbook archives-missing; if you know why they are missing: drkit accept-loss {names}",
+        f"to recover them: drkit runbook archives-missing; if you know why they are missing: drkit accept {names}",
     )
 
 

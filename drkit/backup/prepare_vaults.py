@@ -17,14 +17,13 @@ from pathlib import Path
 from drkit.common import state
 from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, NoRepository
-from drkit.common.progress import Confirm, Reporter
+from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp
 from drkit.config.model import Config
 from drkit.vault.base import Archive, Vault
 from drkit.vault.local_state import missing_repository_error, record_path
 from drkit.vault.points import archive_names, signing
-from drkit.vault.site import Site
 
 ABANDONED_AFTER = timedelta(days=7)
 """The age at which another machine's unsealed archives are removed. A first backup can take days."""
@@ -56,14 +55,6 @@ def last_sealed_time(vault: Vault, cluster: str) -> StateFile[datetime | None]:
 def last_source_names(vault: Vault, cluster: str) -> StateFile[list[str] | None]:
     """Return the record of the databases that this machine last backed up to the vault."""
     return StateFile(record_path(vault, cluster, "sources"), list[str], default=None)
-
-
-def forget_vault(site: Site, name: str, confirm: Confirm, reporter: Reporter) -> None:
-    """Forget which repository and which recovery points were at a vault's address."""
-    vault = site.vault(name)
-    confirm(f"this machine will no longer notice that vault {name} was replaced or has lost recovery points")
-    with site.lock_vaults([name], "drkit vault forget", reporter):
-        remove_vault_records(vault.identity)
 
 
 def remove_vault_records(identity: str) -> None:

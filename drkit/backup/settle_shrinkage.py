@@ -40,7 +40,7 @@ def settle_shrinkage(site: Site, points: Collection[Point], reporter: Reporter) 
         signer = signing.load_or_create_signer(site.config, may_create=False)
         accept_shrinkage(settled, site.vaults, signer, SystemClock().now())
     except DrkitError as error:
-        reporter.warn(f"{error.message}; run drkit backup, then drkit accept-loss")
+        reporter.warn(f"{error.message}; run drkit backup, then drkit accept")
 
 
 def _is_back(site: Site, catalog: Catalog, loss: Shrinkage, new: str) -> bool:

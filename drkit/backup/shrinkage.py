@@ -2,7 +2,7 @@
 
 A backup of an emptied table verifies perfectly, so only a comparison with earlier points shows the loss. The backup
 records the result in its signed summary. Retention then keeps that point and the last one before the loss, until the
-user runs ``drkit accept-loss``.
+user runs ``drkit accept``.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def shrinkage_findings(losses: Iterable[tuple[str, Shrinkage]]) -> tuple[Finding
             subject=f"{SHRINKAGE_KEY_PREFIX}{name}/{point}",
             message=join_truncated(list(messages.values()), _MAX_SHOWN),
             hint="the earlier point is kept: restore from it, or accept the change with:"
-            f" drkit accept-loss shrinkage/{point}",
+            f" drkit accept shrinkage/{point}",
         )
         for (name, point), messages in lines.items()
     )

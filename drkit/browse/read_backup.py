@@ -1,4 +1,4 @@
-"""Looking into one backup of a source: ``drkit points files`` and ``print``."""
+"""Looking into one backup of a source: ``drkit points show --files`` and ``--object``."""
 
 from __future__ import annotations
 

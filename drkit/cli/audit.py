@@ -106,7 +106,7 @@ def harden(
     force: Annotated[
         list[str] | None, typer.Option("--force", metavar="NAME", help="Override this safety check of the drills.")
     ] = None,
-    undo: Annotated[bool, typer.Option("--undo", help="Revert all changes of --failover.")] = False,
+    revert: Annotated[bool, typer.Option("--revert", help="Revert all changes of --failover.")] = False,
     confirm: ConfirmOption = "",
 ) -> None:
     """Reapply lost patches, or make failovers faster.
@@ -118,8 +118,8 @@ def harden(
     from drkit.common.errors import UsageError
     from drkit.config.time_formats import try_parse_duration
 
-    if failover and undo:
-        raise UsageError("expected either --failover or --undo")
+    if failover and revert:
+        raise UsageError("expected either --failover or --revert")
     if failover:
         goal = try_parse_duration(failover)
         if not goal:
@@ -128,8 +128,8 @@ def harden(
         _harden_failover(config_file, request, confirm, as_json=as_json)
     elif no_drills or force or repeat > 1:
         raise UsageError("--repeat, --no-drills and --force need --failover")
-    elif undo:
-        _undo_failover(config_file, confirm, plan=plan, as_json=as_json)
+    elif revert:
+        _revert_failover(config_file, confirm, plan=plan, as_json=as_json)
     else:
         _apply_declared(config_file, plan=plan, as_json=as_json)
 
@@ -155,7 +155,7 @@ def _harden_failover(config_file: Path | None, request: FailoverRequest, confirm
     raise typer.Exit(FINDINGS_EXIT_CODE if request.plan and report.changes else EXIT_CODES.get(report.outcome or "", 0))
 
 
-def _undo_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
+def _revert_failover(config_file: Path | None, confirmation: str, *, plan: bool, as_json: bool) -> None:
     from drkit.audit.failover.run import open_cluster, undo_failover
     from drkit.common.config_location import find_config
     from drkit.common.text_format import printable

@@ -37,16 +37,14 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def check(
-    accept_host_key: Annotated[
+    trust_host_key: Annotated[
         str,
         typer.Option(
-            "--accept-host-key", metavar="SHA256:…", help="First pin the vault's host key that has this fingerprint."
+            "--trust-host-key", metavar="SHA256:…", help="First pin the vault's host key that has this fingerprint."
         ),
     ] = "",
-    targets: Annotated[
-        bool,
-        typer.Option("--targets", help="Check only that Hetzner can provide the targets' servers. Warnings fail too."),
-    ] = False,
+    # For the scheduled job "check": test only that Hetzner can provide the targets' servers, and fail on warnings too.
+    targets: Annotated[bool, typer.Option("--targets", hidden=True)] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -54,13 +52,15 @@ def check(
 
     Covers backups, restores and drills, and changes nothing, except that it stores a small test object in each locked
     copy. The exit code is that of the first failed check. Warnings and skipped checks do not affect it.
+
+    To test the backups themselves, use drkit verify.
     """
     from drkit.setup.checks.run import accept_vault_host_keys, run_all_checks, run_target_checks
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
-    if accept_host_key:
-        for line in dict.fromkeys(accept_vault_host_keys(config, accept_host_key)):
+    if trust_host_key:
+        for line in dict.fromkeys(accept_vault_host_keys(config, trust_host_key)):
             reporter().note(f"pinned {line}")
         share_keys(file)
     report = run_target_checks(config) if targets else run_all_checks(config, file)

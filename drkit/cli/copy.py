@@ -32,7 +32,8 @@ def copy(
         list[str] | None,
         typer.Argument(metavar="COPY", autocompletion=complete_copies, help="Entries of copies. Default: all."),
     ] = None,
-    only_wal: Annotated[bool, typer.Option("--only-wal", help="Copy only new WAL and base backups.")] = False,
+    # For the scheduled job "copy-wal": copy only new WAL and base backups.
+    only_wal: Annotated[bool, typer.Option("--only-wal", hidden=True)] = False,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:

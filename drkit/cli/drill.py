@@ -1,4 +1,4 @@
-"""``drkit drill``: list, run, accept, undo, report."""
+"""``drkit drill``: list, run, baseline and revert."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from drkit.cli.common import (
 )
 from drkit.cli.completion import complete_scenarios
 from drkit.cli.forwarding import configured_release, forward_command
+from drkit.common.errors import UsageError
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -38,11 +39,10 @@ def add_to(app: typer.Typer) -> None:
         rich_markup_mode=None, epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES), no_args_is_help=True
     )
     group.callback()(drill)
-    group.command("list", epilog=exit_codes_help())(list_scenarios)
+    group.command("list", epilog=exit_codes_help(*VERDICT_EXIT_CODES))(list_drills)
     group.command("run", epilog=exit_codes_help(3, 10, 12, 16, *VERDICT_EXIT_CODES))(run)
-    group.command("accept", epilog=exit_codes_help())(accept)
-    group.command("undo", epilog=exit_codes_help(3, 16))(undo)
-    group.command("report", epilog=exit_codes_help(*VERDICT_EXIT_CODES))(report)
+    group.command("baseline", epilog=exit_codes_help())(record_baseline)
+    group.command("revert", epilog=exit_codes_help(3, 16))(revert)
     app.add_typer(group, name="drill")
 
 
@@ -51,32 +51,83 @@ def drill() -> None:
 
 
 @handle_errors
-def list_scenarios(
+def list_drills(
+    name: Annotated[
+        str,
+        typer.Argument(metavar="NAME", autocompletion=complete_scenarios, help="List the past runs of this scenario."),
+    ] = "",
+    last: Annotated[bool, typer.Option("--last", help="Explain the verdict of the newest drill.")] = False,
+    record: Annotated[
+        Path | None, typer.Option("--record", metavar="FILE", help="Explain the verdict of this recorded drill.")
+    ] = None,
+    # Generates chaos/scenario.schema.json.
+    schema: Annotated[bool, typer.Option("--schema", hidden=True)] = False,
     config_file: ConfigOption = None,
-    schema: Annotated[
-        bool,
-        typer.Option("--schema", help="Print only the JSON schema of scenario files, for editors."),
-    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the scenarios and their last verdicts.
+    """List the scenarios and their verdicts.
 
     Needs no configuration. Scenarios in chaos/ next to drkit.yaml are added to the built-in ones, and override those
     with the same name.
+
+    --last and --record compute the verdict again, write its reports next to the record, and exit with its code. The
+    same record always gives the same verdict.
     """
-    from drkit.drill import scenario_list
     from drkit.drill.scenario_files import schema_text
 
     if schema:
         print(schema_text(), end="")
         return
-    forward_command(config_file, configured_release)
-    result = scenario_list.list_scenarios(config_file)
+
+    selections = [selection for selection in (name, last, record) if selection]
+    if len(selections) > 1:
+        raise UsageError("expected either NAME, --last or --record FILE")
+
+    if record is None:  # a named file is on this machine
+        forward_command(config_file, configured_release)
+
+    if name:
+        _show_trend(name, as_json=as_json)
+    elif last or record:
+        _show_recorded_drill(record, as_json=as_json)
+    else:
+        _show_scenarios(config_file, as_json=as_json)
+
+
+def _show_trend(scenario: str, *, as_json: bool) -> None:
+    from drkit.drill.history import report_trend
+    from drkit.drill.report.trend import render_trend
+
+    trend = report_trend(scenario)
+    if as_json:
+        show_json(trend)
+    else:
+        print_lines(render_trend(trend))
+
+
+def _show_recorded_drill(record: Path | None, *, as_json: bool) -> None:
+    from drkit.drill.history import report_drill
+
+    verdict = report_drill(record)
+    if as_json:
+        show_json(verdict)
+    else:
+        _print_verdict(verdict)
+
+    raise typer.Exit(verdict.exit_code)
+
+
+def _show_scenarios(config_file: Path | None, *, as_json: bool) -> None:
+    from drkit.drill.scenario_list import list_scenarios
+
+    result = list_scenarios(config_file)
     if as_json:
         show_json(result)
         return
+
     rows = [[entry.name, _describe_last_run(entry), printable(entry.title)] for entry in result.scenarios]
     print_table(["NAME", "LAST VERDICT", "TITLE"], rows)
+
     for entry in result.scenarios:
         if entry.replaces_shipped:
             print_line(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
@@ -140,7 +191,7 @@ def run(
 
 
 @handle_errors
-def accept(
+def record_baseline(
     names: Annotated[
         list[str] | None,
         typer.Argument(metavar="NAME", autocompletion=complete_scenarios, help="Scenarios. Default: all that ran."),
@@ -176,7 +227,7 @@ def accept(
 
 
 @handle_errors
-def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+def revert(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Revert the faults that earlier drills left behind.
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
@@ -196,49 +247,6 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
             print_line(f"NOT reverted: {printable(line)}")
     if result.failed:
         raise typer.Exit(3)
-
-
-@handle_errors
-def report(
-    record: Annotated[
-        Path | None, typer.Argument(metavar="RECORD", help="A drill's record file. Default: the newest.")
-    ] = None,
-    trend: Annotated[
-        str,
-        typer.Option(
-            "--trend",
-            metavar="NAME",
-            autocompletion=complete_scenarios,
-            help="Report on all past runs of this scenario.",
-        ),
-    ] = "",
-    as_json: JsonOption = False,
-) -> None:
-    """Recompute the verdict and reports of a recorded drill.
-
-    The reports are written next to the record. The same record always gives the same verdict.
-    """
-    from drkit.common.errors import UsageError
-    from drkit.drill.history import report_drill, report_trend
-    from drkit.drill.report.trend import render_trend
-
-    if record is not None and trend:
-        raise UsageError("expected either RECORD or --trend SCENARIO")
-    if record is None:
-        forward_command(None, configured_release)
-    if trend:
-        result = report_trend(trend)
-        if as_json:
-            show_json(result)
-        else:
-            print_lines(render_trend(result))
-        return
-    verdict = report_drill(record)
-    if as_json:
-        show_json(verdict)
-    else:
-        _print_verdict(verdict)
-    raise typer.Exit(verdict.exit_code)
 
 
 def _print_verdict(verdict: Verdict) -> None:

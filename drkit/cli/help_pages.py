@@ -20,20 +20,25 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 
 _COMMAND_GROUPS = {
-    "Set up": "init check keys kubernetes",
-    "Back up": "backup copy verify points find prune accept-loss vault",
-    "Restore": "undo restore restore-table extract adopt teardown runbook",
-    "Rehearse": "rehearse drill audit",
-    "Keep running": "status web schedule harden metrics notify support-bundle",
+    "Start here": "init status backup verify undo restore",
+    "Look into backups": "points find extract",
+    "Recover": "restore-table runbook adopt teardown",
+    "Prepare for failures": "rehearse rehearsals drill audit harden",
+    "Keep running": "schedule web notify metrics copy prune accept",
+    "Set up and troubleshoot": "check keys kubernetes support-bundle",
 }
 _OPTION_GROUPS = {
     "restore": {
         "What to restore": "--point --at --take --only --path --volumes --mode",
         "Where to restore": "--to --namespace",
-        "Safety": "--plan --resume --strict --confirm --accept-data-loss --give-up",
+        "Safety": "--plan --resume --strict --confirm --allow-data-loss --give-up",
         "The old cluster": "--switch-off --replace --old-is-dead",
         "On a new machine": "--escrow --identity",
         "Rarely needed": "--from-vault --expect-point --no-adopt",
+    },
+    "rehearse": {
+        "The rehearsal": "--to --point --keep --for",
+        "Trying an upgrade": "--k3s --apply --timeout",
     },
 }
 _COMMON_OPTIONS = {"Common options": "--config --json --verbose --debug --help"}

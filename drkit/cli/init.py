@@ -11,7 +11,7 @@ import typer
 from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, show_json
 from drkit.common.errors import UsageError
 
-_TO_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
+_CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
 _SPARE_HELP = "An existing host for a rebuild outside Hetzner. Repeat it for each node, servers first."
 _KUBERNETES_HELP = "Run the jobs inside the cluster: create the Secrets and values.yaml for the Helm chart."
@@ -25,7 +25,9 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def init(
-    to: Annotated[Path | None, typer.Option("--to", "--config", callback=repeat_config_in_hints, help=_TO_HELP)] = None,
+    config_file: Annotated[
+        Path | None, typer.Option("--config", callback=repeat_config_in_hints, help=_CONFIG_HELP)
+    ] = None,
     name: Annotated[str, typer.Option(help="Name in recovery points. Default: k3s, or the database's.")] = "",
     database: Annotated[str, typer.Option(metavar="NAME", help=_DATABASE_HELP)] = "",
     kubeconfig: Annotated[Path | None, typer.Option(help=_KUBECONFIG_HELP)] = None,
@@ -34,7 +36,7 @@ def init(
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",
-    accept_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
+    trust_host_key: Annotated[str, typer.Option(metavar="SHA256:…", help="The vault's host key.")] = "",
     upload_keys: Annotated[bool, typer.Option("--upload-keys", help="Add drkit's keys to the vault's host.")] = False,
     offsite: Annotated[bool, typer.Option("--offsite", help="This machine is only for backups.")] = False,
     skip_volume: Annotated[
@@ -50,7 +52,8 @@ def init(
     config_only: Annotated[bool, typer.Option("--config-only", help="Only write a new file and its keys.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing configuration file.")] = False,
     no_input: Annotated[bool, typer.Option("--no-input", help="Ask nothing, even on a terminal.")] = False,
-    schema: Annotated[bool, typer.Option("--schema", help="Only print the JSON schema of drkit.yaml.")] = False,
+    # For scripts. Users get the same text as drkit.schema.json.
+    schema: Annotated[bool, typer.Option("--schema", hidden=True)] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Set up backups of a cluster or of one PostgreSQL database.
@@ -72,7 +75,7 @@ def init(
         raise UsageError("--kubernetes cannot be combined with --database or --external-schedule")
     login = SshLogin(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
     request = InitRequest(
-        to=to or default_config(),
+        to=config_file or default_config(),
         options=InitOptions(name, kubeconfig, login, vault),
         database=database,
         choices=SetupChoices(
@@ -84,7 +87,7 @@ def init(
             dns_command=dns_command,
             no_traffic=no_traffic,
         ),
-        host_key=accept_host_key,
+        host_key=trust_host_key,
         upload_keys=upload_keys,
         kubernetes=kubernetes,
         config_only=config_only,

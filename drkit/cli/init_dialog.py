@@ -43,7 +43,7 @@ from drkit.setup.discover import (
 from drkit.setup.lock import lock_setup
 from drkit.setup.protect import SOURCES, complete_config, protect
 from drkit.setup.vault_access import connect_vaults
-from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, write_setup
+from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
 from drkit.vault.borg import require_creatable
 from drkit.vault.site import open_site, read_own_config
 
@@ -103,6 +103,7 @@ def _set_up(request: InitRequest) -> None:
             return
     else:
         _require_same_setup(request)
+        update_schema(request.to)
         for message in relocate_vaults(file, location) if location else ():
             reporter().note(message)
     if request.kubernetes:

@@ -49,12 +49,14 @@ def keys() -> None:
 
 @handle_errors
 def export(
-    to: Annotated[
-        Path | None, typer.Option("--to", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
+    output: Annotated[
+        Path | None, typer.Option("--output", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
     ] = None,
     paper_copy: Annotated[
         Path | None,
-        typer.Option("--printable", metavar="FILE.html", help="Write a paper copy. Add --to to write the bundle too."),
+        typer.Option(
+            "--printable", metavar="FILE.html", help="Write a paper copy. Add --output to write the bundle too."
+        ),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -68,9 +70,9 @@ def export(
     from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
-    if to is None and paper_copy is None:
-        to = export_bundle.default_bundle_path(config)
-    result = export_bundle.export_escrow(config, file, to, paper_copy, SystemClock().now())
+    if output is None and paper_copy is None:
+        output = export_bundle.default_bundle_path(config)
+    result = export_bundle.export_escrow(config, file, output, paper_copy, SystemClock().now())
     share_keys(config_file)
     if as_json:
         show_json(result)
@@ -134,7 +136,7 @@ def open_(
     into: Annotated[
         Path,
         typer.Option(
-            "--into", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk."
+            "--output", metavar="DIR", help="Directory to create. Use /dev/shm/… to keep the keys off the disk."
         ),
     ],
     as_json: JsonOption = False,

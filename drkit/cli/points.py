@@ -23,13 +23,14 @@ from drkit.cli.common import (
 )
 from drkit.cli.restore_options import FromVaultOption
 from drkit.common.clock import SystemClock, format_timestamp
-from drkit.common.errors import NoSuchPoint, WrongKey
+from drkit.common.errors import NoSuchPoint, UsageError, WrongKey
 from drkit.common.text_format import format_size, printable, printable_message
 
 if TYPE_CHECKING:
     from drkit.browse.find_items import FoundItem
     from drkit.browse.inspect_points import ListedPoint, PointList, ShownPoint
     from drkit.interfaces.source_kind import PointDifference
+    from drkit.vault.site import Site
 
 
 _EXIT_CODES = (10, 11, 12, 15)
@@ -41,8 +42,6 @@ def add_to(app: typer.Typer) -> None:
     group.callback(invoke_without_command=True)(points)
     group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
     group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
-    group.command("files", epilog=exit_codes_help(*_EXIT_CODES, 13))(files)
-    group.command("print", epilog=exit_codes_help(*_EXIT_CODES, 13))(print_item)
     group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
     group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)
     app.add_typer(group, name="points")
@@ -115,18 +114,58 @@ def _format_row(point: ListedPoint) -> list[str]:
 @handle_errors
 def show(
     point: Annotated[str, typer.Argument(help="The point's id, the start of it, or latest.")] = "latest",
+    object_name: Annotated[
+        str, typer.Option("--object", metavar="NAME", help="Print this object: manifests/NAMESPACE/KIND/NAME.")
+    ] = "",
+    volume: Annotated[
+        str, typer.Option("--files", metavar="VOLUME", help="List the files of volumes/NAMESPACE/CLAIM.")
+    ] = "",
+    path: Annotated[str, typer.Option("--path", help="With --files: list only this file or directory.")] = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show one recovery point's descriptor."""
+    """Show a recovery point, or an object or files in it.
+
+    With --object or --files, latest means the newest backup of that source. The values of a Secret are masked.
+    """
     from drkit.browse.inspect_points import show_point
     from drkit.vault.site import open_site
 
-    shown = show_point(open_site(config_file), point)
-    if as_json:
-        show_json(shown)
+    if object_name and volume:
+        raise UsageError("expected either --object or --files")
+    if path and not volume:
+        raise UsageError("--path requires --files")
+
+    site = open_site(config_file)
+    if object_name:
+        _show_object(site, point, object_name, as_json=as_json)
+    elif volume:
+        _show_files(site, point, volume, path or ".", as_json=as_json)
+    elif as_json:
+        show_json(show_point(site, point))
     else:
-        _print_point(shown)
+        _print_point(show_point(site, point))
+
+
+def _show_object(site: Site, point: str, name: str, *, as_json: bool) -> None:
+    from drkit.browse.read_backup import format_item
+
+    item = format_item(site, point, name, reporter())
+    if as_json:
+        show_json(item)
+    else:
+        print(item.text, end="")
+
+
+def _show_files(site: Site, point: str, volume: str, path: str, *, as_json: bool) -> None:
+    from drkit.browse.read_backup import list_files
+
+    listing = list_files(site, point, volume, path, reporter())
+    if as_json:
+        show_json(listing)
+    else:
+        rows = [[file.mode, str(file.size), format_timestamp(file.modified), file.path] for file in listing.files]
+        print_table(["MODE", "BYTES", "MODIFIED", "PATH"], rows)
 
 
 def _print_point(point: ShownPoint) -> None:
@@ -204,7 +243,7 @@ def drop(
     """Delete one recovery point from all vaults.
 
     Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
-    deleted. Other machines that know the point report it as missing until you run drkit accept-loss there.
+    deleted. Other machines that know the point report it as missing until you run drkit accept there.
     """
     from drkit.prune.run import drop_point
     from drkit.vault.site import open_site
@@ -216,47 +255,6 @@ def drop(
         show_json({"dropped": point_id})
     else:
         print_line(f"recovery point {point_id}: deleted")
-
-
-@handle_errors
-def files(
-    point: Annotated[
-        str,
-        typer.Argument(help="The point's id, or latest for the volume's newest backup."),
-    ],
-    source: Annotated[str, typer.Argument(help="The volume, as volumes/NAMESPACE/CLAIM.")],
-    path: Annotated[str, typer.Option("--path", help="List only this file or directory.")] = ".",
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """List the files in the backup of a volume."""
-    from drkit.browse.read_backup import list_files
-    from drkit.vault.site import open_site
-
-    listing = list_files(open_site(config_file), point, source, path, reporter())
-    if as_json:
-        show_json(listing)
-    else:
-        rows = [[file.mode, str(file.size), format_timestamp(file.modified), file.path] for file in listing.files]
-        print_table(["MODE", "BYTES", "MODIFIED", "PATH"], rows)
-
-
-@handle_errors
-def print_item(
-    point: Annotated[str, typer.Argument(help="The point's id, or latest.")],
-    name: Annotated[str, typer.Argument(help="The object, as manifests/NAMESPACE/KIND/NAME.")],
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Print one backed-up object, with the values of a Secret masked."""
-    from drkit.browse.read_backup import format_item
-    from drkit.vault.site import open_site
-
-    item = format_item(open_site(config_file), point, name, reporter())
-    if as_json:
-        show_json(item)
-    else:
-        print(item.text, end="")
 
 
 @handle_errors

@@ -1,10 +1,10 @@
-"""``drkit rehearse``."""
+"""``drkit rehearse``, which runs a rehearsal, and ``drkit rehearsals``, which manages those that were kept."""
 
 from __future__ import annotations
 
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -40,71 +40,41 @@ from drkit.cli.restore_options import (
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.errors import UsageError
 
+if TYPE_CHECKING:
+    from drkit.steps.request import RestoreRequest
+
+_DEFAULT_UPGRADE_TARGET = "new-cluster"
+_DEFAULT_UPGRADE_TIMEOUT = "10m"
+_UPGRADE_OPTIONS = frozenset(
+    {"--k3s", "--apply", "--timeout", "--to", "--point", "--keep", "--for", "--config", "--json"}
+)
 _MIN_LIFETIME_SECONDS = 60.0
 LifetimeOption = Annotated[str, typer.Option("--for", metavar="TIME", help="The rehearsal expires after this time.")]
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    epilog = exit_codes_help(10, 11, 12, 13, 14, 15, 16, 20, 21, 22)
-    group = typer.Typer(no_args_is_help=True, rich_markup_mode=None, epilog=epilog)
-    group.callback(invoke_without_command=True)(rehearse)
-    group.command("start", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(start)
+    app.command("rehearse", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22))(rehearse)
+
+    group = typer.Typer(
+        help="List and remove rehearsals.", no_args_is_help=True, rich_markup_mode=None, epilog=exit_codes_help(14, 16)
+    )
     group.command("list", epilog=exit_codes_help())(list_active)
     group.command("stop", epilog=exit_codes_help(14, 16))(stop)
-    app.add_typer(group, name="rehearse")
+    app.add_typer(group, name="rehearsals")
 
 
 @handle_errors
 def rehearse(
     context: typer.Context,
+    to: TargetOption = "",
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the rehearsal until it expires.")] = False,
+    lifetime: LifetimeOption = "4h",
     k3s: Annotated[str, typer.Option("--k3s", metavar="VERSION", help="Upgrade to this k3s, or to a binary.")] = "",
     file: Annotated[Path | None, typer.Option("--apply", metavar="FILE", help="Apply these objects.")] = None,
-    to: TargetOption = "new-cluster",
-    point: PointOption = "latest",
-    timeout: Annotated[str, typer.Option(metavar="TIME", help="How long pods may take to become ready.")] = "10m",
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the upgraded copy until it expires.")] = False,
-    lifetime: LifetimeOption = "4h",
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Restore an isolated copy, or try an upgrade on one.
-
-    With --k3s or --apply: restore on new servers, upgrade that copy under probes, compare, and remove the servers.
-    """
-    if bool(context.invoked_subcommand) == bool(k3s or file):
-        raise UsageError("expected either a command, or --k3s or --apply", "see: drkit rehearse --help")
-    if context.invoked_subcommand:
-        _pass_common_options(context, context.invoked_subcommand, {"config_file": config_file, "as_json": as_json})
-        return
-    from drkit.cli.rehearse_output import format_upgrade
-    from drkit.drill.upgrade.k3s_release import parse_release
-    from drkit.drill.upgrade.manifest_file import read_manifests
-    from drkit.drill.upgrade.run import UpgradeRequest, rehearse_upgrade
-    from drkit.steps.request import RestoreRequest
-    from drkit.vault.site import open_site
-
-    request = UpgradeRequest(
-        restore=RestoreRequest(target=to, point=point, expires=_parse_expiry(lifetime)),
-        title=" and ".join(filter(None, (k3s and f"k3s {Path(k3s).name}", file.name if file else ""))),
-        k3s=parse_release(k3s) if k3s else None,
-        objects=read_manifests(file) if file else (),
-        seconds=_parse_seconds("--timeout", timeout),
-        keep=keep,
-    )
-    with reporter() as progress:
-        report = rehearse_upgrade(open_site(config_file), request, progress)
-    if as_json:
-        show_json(report)
-    else:
-        print_lines(format_upgrade(report, verbose=is_verbose()))
-    raise typer.Exit(report.exit_code)
-
-
-@handle_errors
-def start(
-    to: TargetOption,
-    lifetime: LifetimeOption = "4h",
+    timeout: Annotated[
+        str, typer.Option(metavar="TIME", help="How long pods may take to become ready.")
+    ] = _DEFAULT_UPGRADE_TIMEOUT,
     only: OnlyOption = None,
     path: PathOption = None,
     point: PointOption = "latest",
@@ -119,17 +89,26 @@ def start(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Restore a copy that takes no traffic and expires.
+    """Try a restore, or an upgrade, beside production.
 
-    Continue an interrupted one with: drkit restore --to TARGET --resume
+    With --keep --to TARGET: restore without moving traffic, and keep the result until it expires. Continue an
+    interrupted one with: drkit restore --to TARGET --resume
+
+    With --k3s or --apply: restore on new servers, upgrade them under probes, compare, and remove them. The default
+    target is new-cluster.
     """
-    from drkit.cli.restore_output import reporting, show_plan, show_report
-    from drkit.restore.run import preview_restore, restore
     from drkit.steps.request import RestoreRequest, parse_paths
-    from drkit.vault.site import open_site
+
+    is_upgrade = bool(k3s or file)
+    if is_upgrade:
+        _require_only_upgrade_options(context)
+    elif not (keep and to):
+        raise UsageError("expected --keep --to TARGET, or --k3s or --apply", "see: drkit rehearse --help")
+    elif timeout != _DEFAULT_UPGRADE_TIMEOUT:
+        raise UsageError("--timeout requires --k3s or --apply")
 
     request = RestoreRequest(
-        target=to,
+        target=to or _DEFAULT_UPGRADE_TARGET,
         expires=_parse_expiry(lifetime),
         only=tuple(only or ()),
         paths=parse_paths(path or ()),
@@ -142,6 +121,27 @@ def start(
         namespaces=parse_namespace_renames(namespace or []),
         strict=strict,
     )
+
+    if is_upgrade:
+        _rehearse_upgrade(config_file, request, k3s=k3s, file=file, timeout=timeout, keep=keep, as_json=as_json)
+    else:
+        _rehearse_restore(config_file, request, plan=plan, as_json=as_json)
+
+
+def _require_only_upgrade_options(context: typer.Context) -> None:
+    """Refuse options that an upgrade would ignore. Ignoring ``--plan``, for example, would order servers."""
+    for option in context.command.params:
+        source = context.get_parameter_source(option.name or "")
+        was_given = source is not None and source.name == "COMMANDLINE"
+        if was_given and _UPGRADE_OPTIONS.isdisjoint(option.opts):
+            raise UsageError(f"{option.opts[0]} cannot be combined with --k3s or --apply")
+
+
+def _rehearse_restore(config_file: Path | None, request: RestoreRequest, *, plan: bool, as_json: bool) -> None:
+    from drkit.cli.restore_output import reporting, show_plan, show_report
+    from drkit.restore.run import preview_restore, restore
+    from drkit.vault.site import open_site
+
     site = open_site(config_file)
     if plan:
         with reporter() as progress:
@@ -151,6 +151,46 @@ def start(
         with reporting(site) as (ask, progress_bars):
             report = restore(site, request, ask, progress_bars)
         show_report(report, as_json=as_json)
+
+
+def _rehearse_upgrade(
+    config_file: Path | None,
+    restore: RestoreRequest,
+    *,
+    k3s: str,
+    file: Path | None,
+    timeout: str,
+    keep: bool,
+    as_json: bool,
+) -> None:
+    from drkit.cli.rehearse_output import format_upgrade
+    from drkit.drill.upgrade.k3s_release import parse_release
+    from drkit.drill.upgrade.manifest_file import read_manifests
+    from drkit.drill.upgrade.run import UpgradeRequest, rehearse_upgrade
+    from drkit.vault.site import open_site
+
+    changes = []
+    if k3s:
+        changes.append(f"k3s {Path(k3s).name}")
+    if file:
+        changes.append(file.name)
+
+    request = UpgradeRequest(
+        restore=restore,
+        title=" and ".join(changes),
+        k3s=parse_release(k3s) if k3s else None,
+        objects=read_manifests(file) if file else (),
+        seconds=_parse_seconds("--timeout", timeout),
+        keep=keep,
+    )
+    with reporter() as progress:
+        report = rehearse_upgrade(open_site(config_file), request, progress)
+
+    if as_json:
+        show_json(report)
+    else:
+        print_lines(format_upgrade(report, verbose=is_verbose()))
+    raise typer.Exit(report.exit_code)
 
 
 @handle_errors
@@ -189,7 +229,7 @@ def stop(
     from drkit.vault.site import open_site
 
     if not (to or expired):
-        raise UsageError("expected --to TARGET or --expired", "list the rehearsals: drkit rehearse list")
+        raise UsageError("expected --to TARGET or --expired", "list the rehearsals: drkit rehearsals list")
     with reporter() as progress:
         if expired:
             result = stop_expired_rehearsals(load_config(find_config(config_file)), to, SystemClock().now(), progress)
@@ -203,15 +243,6 @@ def stop(
     elif not result.failed:
         print_line("no expired rehearsals" if expired else "nothing to remove")
     raise typer.Exit(result.exit_code)
-
-
-def _pass_common_options(context: typer.Context, command: str, common: dict[str, object]) -> None:
-    """Refuse any other option before the command, which would ignore it."""
-    for option in context.command.params:
-        source = context.get_parameter_source(option.name or "")
-        if option.name in context.params.keys() - common and source and source.name == "COMMANDLINE":
-            raise UsageError(f"unexpected {option.opts[0]} before {command}", f"see: drkit rehearse {command} --help")
-    context.default_map = {command: common}
 
 
 def _parse_seconds(option: str, text: str) -> float:

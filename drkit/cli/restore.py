@@ -180,7 +180,7 @@ def _open_for_restore(config_file: Path | None, from_vault: str, started: float)
 
 @handle_errors
 def extract(
-    into: Annotated[Path, typer.Option("--into", metavar="DIR", help="The directory to write to.")],
+    into: Annotated[Path, typer.Option("--output", metavar="DIR", help="The directory to write to.")],
     only: OnlyOption = None,
     path: PathOption = None,
     point: PointOption = "latest",

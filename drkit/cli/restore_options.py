@@ -85,7 +85,7 @@ StrictOption = Annotated[
     bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")
 ]
 AcceptLossOption = Annotated[
-    bool, typer.Option("--accept-data-loss", help="Continue despite the loss of data that a refusal has named.")
+    bool, typer.Option("--allow-data-loss", help="Continue despite the loss of data that a refusal has named.")
 ]
 VolumesOption = Annotated[
     str,
@@ -169,7 +169,7 @@ def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
         if system & {match[1], match[2]} or match[2] == "default":
             raise UsageError(
                 f"--namespace {option}: cannot rename a system namespace, or rename into one",
-                "use a namespace of your own, or inspect the objects: drkit extract --only manifests --into DIR",
+                "use a namespace of your own, or inspect the objects: drkit extract --only manifests --output DIR",
             )
         pairs.append((match[1], match[2]))
     for names in zip(*pairs, strict=True):

@@ -30,18 +30,18 @@ if TYPE_CHECKING:
     from drkit.service.in_cluster.chart_release import ChartRelease
     from drkit.service.schedule.job_records import FinishedRun
     from drkit.service.schedule.overview import JobOverview
+    from drkit.vault.site import Site
 
 
 def add_to(app: typer.Typer) -> None:
     """Register ``drkit schedule``."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(11), no_args_is_help=True)
     group.callback()(schedule)
-    group.command("run", epilog=exit_codes_help(11))(run)
+    group.command("run", epilog=exit_codes_help(3, 11, 12))(run)
     group.command("once", epilog=exit_codes_help(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
-    group.command("archive", epilog=exit_codes_help(3, 12))(archive)
     group.command("show", epilog=exit_codes_help())(show)
     group.command("install", epilog=exit_codes_help(16))(install)
-    group.command("unit", epilog=exit_codes_help())(unit)
+    group.command("wal-lag", hidden=True, epilog=exit_codes_help(3, 12))(wal_lag)
     group.command(hidden=True, epilog=exit_codes_help())(console)
     app.add_typer(group, name="schedule")
 
@@ -108,6 +108,9 @@ def _run_job_in_cluster(release: ChartRelease, name: str) -> FinishedRun:
 
 @handle_errors
 def run(
+    only_wal: Annotated[
+        bool, typer.Option("--only-wal", help="Only archive the WAL, because another scheduler runs the jobs.")
+    ] = False,
     config_file: ConfigOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Log JSON lines, even on a terminal.")] = False,
 ) -> None:
@@ -122,37 +125,43 @@ def run(
     Logs go to stderr: text on a terminal and JSON lines otherwise. Set DRKIT_LOG=json|text to override.
     """
     from drkit.common.progress import LOG_FORMAT_VARIABLE
-    from drkit.service.schedule.run_jobs import run_scheduler
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
-    run_scheduler(config_file, job_log())
+
+    if only_wal:
+        from drkit.service.schedule.archiver_process import run_wal_archiver
+
+        site = _open_archived_site(config_file)
+        with reporter() as progress:
+            run_wal_archiver(site, progress)
+    else:
+        from drkit.service.schedule.run_jobs import run_scheduler
+
+        run_scheduler(config_file, job_log())
 
 
-@handle_errors
-def archive(
-    check: Annotated[
-        bool, typer.Option("--check", help="Only show the lag. Exit with 3 if it is above 5 minutes or WAL is missing.")
-    ] = False,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Archive the WAL of databases until stopped.
-
-    For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
-    """
-    from drkit.common.errors import ConfigurationError, SourceFailed
-    from drkit.service.schedule.archiver_process import run_wal_archiver
-    from drkit.sources.kinds import read_continuous_status
+def _open_archived_site(config_file: Path | None) -> Site:
+    from drkit.common.errors import ConfigurationError
     from drkit.vault.site import open_site
 
     site = open_site(config_file)
     if not site.config.wal_databases:
         raise ConfigurationError(f"{site.file}: no database is archived", "add continuous: true under databases")
-    if not check:
-        with reporter() as progress:
-            run_wal_archiver(site, progress)
-    statuses = read_continuous_status(site, reporter())
+
+    return site
+
+
+@handle_errors
+def wal_lag(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Show the lag of the WAL archive, for the job wal-lag.
+
+    Exits with 3 if it is above 5 minutes or WAL is missing.
+    """
+    from drkit.common.errors import SourceFailed
+    from drkit.sources.kinds import read_continuous_status
+
+    statuses = read_continuous_status(_open_archived_site(config_file), reporter())
     if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
         raise SourceFailed("\n".join(problems), next(status.hint for status in statuses if status.problem))
     if as_json:
@@ -206,7 +215,11 @@ def job_row(job: JobOverview, now: datetime) -> dict[str, str]:
 
 
 @handle_errors
-def install(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
+def install(
+    only_print: Annotated[bool, typer.Option("--print", help="Print the systemd unit, and install nothing.")] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Install and start the scheduler as a systemd service.
 
     The service runs as the current user. Installing it needs root or sudo.
@@ -214,6 +227,10 @@ def install(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
     from drkit.common.errors import PreflightFailed
     from drkit.service.schedule.install_service import install_schedule
     from drkit.vault.site import read_own_config
+
+    if only_print:
+        _print_unit(config_file, as_json=as_json)
+        return
 
     result = install_schedule(*read_own_config(config_file), reporter())
     if result.is_failure:
@@ -224,12 +241,7 @@ def install(config_file: ConfigOption = None, as_json: JsonOption = False) -> No
         print_line(result.message)
 
 
-@handle_errors
-def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Print a systemd unit for the scheduler.
-
-    The service runs as the current user.
-    """
+def _print_unit(config_file: Path | None, *, as_json: bool) -> None:
     from drkit.service.schedule.install_service import find_volatile_setup
     from drkit.service.schedule.jobs import UNSCHEDULED_WARNING
     from drkit.service.schedule.systemd_unit import generate_unit

@@ -17,7 +17,9 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def support_bundle(
-    to: Annotated[Path, typer.Option("--to", help="The file to write.")] = Path("drkit-support.txt"),
+    output: Annotated[Path, typer.Option("--output", metavar="FILE", help="The file to write.")] = Path(
+        "drkit-support.txt"
+    ),
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -28,8 +30,8 @@ def support_bundle(
     """
     from drkit.setup.support_bundle import write_support_bundle
 
-    bundle = write_support_bundle(config_file, to)
+    bundle = write_support_bundle(config_file, output)
     if as_json:
         show_json(bundle)
         return
-    print_lines([f"written: {to}", "read it before you share it: secrets are masked, names and addresses are not"])
+    print_lines([f"written: {output}", "read it before you share it: secrets are masked, names and addresses are not"])

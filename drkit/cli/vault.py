@@ -1,8 +1,9 @@
-"""Vault maintenance: ``drkit prune``, ``drkit accept-loss`` and ``drkit vault``."""
+"""Vault maintenance: ``drkit prune`` and ``drkit accept``."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,23 +19,19 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
-from drkit.cli.completion import complete_vaults
 from drkit.cli.forwarding import configured_release, forward_command
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import printable
 
+if TYPE_CHECKING:
+    from drkit.accept.loss import LossReport
+
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune_vaults)
-    app.command("accept-loss", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16))(accept_loss)
-    epilog = exit_codes_help(11)
-    group = typer.Typer(
-        help="Forget a vault that was deleted or recreated.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True
-    )
-    group.command("forget", epilog=epilog)(forget)
-    app.add_typer(group, name="vault")
+    app.command("accept", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16))(accept_loss)
 
 
 @handle_errors
@@ -85,55 +82,58 @@ def accept_loss(
     rollback/VAULT: you restored the vault from a snapshot, and give up later points. Run it once, with the signing key,
     before the next backup. If you did not restore it yourself, first read: drkit runbook vault-rolled-back
 
+    replaced/VAULT: you deleted or recreated the vault. This machine forgets which repository and which recovery points
+    were at its address. Nothing in the vault is changed. Run it on every machine that has used the vault.
+
     shrinkage, history or rollback alone means all that this machine sees.
     """
-    from drkit.accept.loss import ROLLBACK, accept_losses, list_losses, only_reads_vaults
+    from drkit.accept.loss import accept_losses, is_needed_on_every_machine, list_losses, only_reads_vaults
     from drkit.vault.site import open_site
 
-    forward_command(config_file)
     names = losses or []
+    on_every_machine = is_needed_on_every_machine(names)
+    if not on_every_machine:
+        forward_command(config_file)
+
     site = open_site(config_file, pruning=only_reads_vaults(names))
     with reporter() as progress:
         if plan or not names:
             report = list_losses(site, names, progress)
         else:
             report = accept_losses(site, names, confirm_by_name(site, confirm), progress)
+
+    if on_every_machine and report.accepted:
+        _repeat_in_cluster(config_file, names, site.config.cluster.name)
+
     if as_json:
         show_json(report)
-        return
-    for loss in report.losses:
-        print_line(printable(f"{'accepted: ' if report.accepted else ''}{loss.subject}: {loss.message}"))
-    if not report.losses:
-        print_line("nothing to accept; if you restored a vault, name it: drkit accept-loss rollback/VAULT")
-    elif not report.accepted:
-        print_line(f"next: if you know the cause: drkit accept-loss {report.losses[0].subject}")
-    elif any(loss.code == ROLLBACK for loss in report.losses):
-        print_line("next: drkit verify, then drkit backup")
-
-
-@handle_errors
-def forget(
-    name: Annotated[str, typer.Argument(metavar="VAULT", autocompletion=complete_vaults, help="The vault's name.")],
-    confirm: ConfirmOption = "",
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Forget a vault that you deleted or recreated.
-
-    This machine forgets which repository and which recovery points were at the vault's address. Nothing in the vault
-    is changed. Run this on every machine that has used the vault.
-    """
-    from drkit.backup.prepare_vaults import forget_vault
-    from drkit.vault.site import open_site
-
-    site = open_site(config_file)
-    with reporter() as progress:
-        forget_vault(site, name, confirm_by_name(site, confirm), progress)
-    if release := configured_release(config_file):
-        answer = release.run(["vault", "forget", name, "--confirm", site.config.cluster.name])
-        if answer.status:
-            raise DrkitError(f"drkit in the cluster has not forgotten the vault: {answer.stderr}")
-    if as_json:
-        show_json({"forgotten": name})
     else:
-        print_line(f"vault {name}: forgotten; next: drkit backup, then drkit keys export")
+        _print_losses(report)
+
+
+def _repeat_in_cluster(config_file: Path | None, names: list[str], cluster: str) -> None:
+    release = configured_release(config_file)
+    if release is None:
+        return
+
+    answer = release.run(["accept", *names, "--confirm", cluster])
+    if answer.status:
+        raise DrkitError(f"drkit in the cluster has not forgotten the vault: {answer.stderr}")
+
+
+def _print_losses(report: LossReport) -> None:
+    from drkit.accept.loss import REPLACED, ROLLBACK
+
+    prefix = "accepted: " if report.accepted else ""
+    for loss in report.losses:
+        print_line(printable(f"{prefix}{loss.subject}: {loss.message}"))
+
+    causes = {loss.code for loss in report.losses}
+    if not report.losses:
+        print_line("nothing to accept; if you restored a vault, name it: drkit accept rollback/VAULT")
+    elif not report.accepted:
+        print_line(f"next: if you know the cause: drkit accept {report.losses[0].subject}")
+    elif ROLLBACK in causes:
+        print_line("next: drkit verify, then drkit backup")
+    elif REPLACED in causes:
+        print_line("next: drkit backup, then drkit keys export")

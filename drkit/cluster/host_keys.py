@@ -146,7 +146,7 @@ def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
     if recorded:
         hint += "; a changed key can be an attack"
     if new is not None:
-        hint += f"; if it is right: drkit check --accept-host-key {new.fingerprint}"
+        hint += f"; if it is right: drkit check --trust-host-key {new.fingerprint}"
     return HostKeyError(
         "\n".join([f"vault {vault} ({url}): the host key {problem} ({_known_hosts(ssh)})", *lines]), hint
     )

@@ -249,7 +249,7 @@ class LossNotAccepted(PreflightFailed):
     """A restore would lose data, and the user has not decided that it may."""
 
     def __init__(self, losses: Iterable[str], choices: Iterable[str]) -> None:
-        hints = (*filter(None, choices), "to continue with this loss, add --accept-data-loss")
+        hints = (*filter(None, choices), "to continue with this loss, add --allow-data-loss")
         super().__init__("\n".join(losses), "\n".join(dict.fromkeys(hints)))
 
 

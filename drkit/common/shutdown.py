@@ -90,7 +90,8 @@ def _watch(signals: int) -> None:
         _wait(_STOP_SECONDS, limit)
         error = Interrupted(
             "interrupted; the cleanup did not finish in time",
-            "continue a restore with --resume; revert a drill with drkit drill undo, and a final backup with --reopen",
+            "continue a restore with --resume; revert a drill with drkit drill revert, "
+            "and a final backup with --reopen",
         )
         for report in _reporters[-1:]:  # in a thread, because printing can block too
             printing = threading.Thread(target=report, args=(error,), daemon=True)

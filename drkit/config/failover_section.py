@@ -47,7 +47,7 @@ class HealthCheckTiming(Model):
 
 
 class FailoverConfig(Model):
-    """Settings for a fast failover. ``drkit harden`` maintains them, and ``drkit harden --undo`` reverts them."""
+    """Settings for a fast failover. ``drkit harden`` maintains them, and ``drkit harden --revert`` reverts them."""
 
     profile: str
     """The profile that the values came from."""

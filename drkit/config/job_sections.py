@@ -69,7 +69,7 @@ class ScheduleConfig(Model):
     copies: JobConfig | None = JobConfig(cron="45 3 * * *")
     """Runs ``drkit copy``, if ``copies`` names a bucket. For weekly copies, use ``45 3 * * 0``."""
     copy_wal: JobConfig | None = JobConfig(cron="20 * * * *")
-    """Runs ``drkit copy --only-wal``, if a copy has ``wal: true``."""
+    """Copies new WAL and base backups, if a copy has ``wal: true``."""
     prune: JobConfig | None = JobConfig(cron="30 4 * * *")
     """Runs ``drkit prune``, which applies the retention policies."""
     verify: JobConfig | None = JobConfig(cron="0 5 * * 1-6")
@@ -81,7 +81,7 @@ class ScheduleConfig(Model):
     reap: JobConfig | None = JobConfig(cron="10 * * * *")
     """Removes expired rehearsals. Runs only if a target supports rehearsals."""
     check: JobConfig | None = JobConfig(cron="45 5 * * *")
-    """Runs ``drkit check --targets``, if a target is at Hetzner: types and images retire within three months."""
+    """Checks that Hetzner can provide the targets' servers: types and images retire within three months."""
     notify: JobConfig | None = JobConfig(cron="15 7 * * *")
     """Runs ``drkit notify``, if ``notify.urls`` is set. It reports the risks that fail no job, such as a new claim."""
     drills: DrillJob | None = None

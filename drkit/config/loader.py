@@ -25,7 +25,7 @@ from drkit.config.references import KeyPath
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",
     "cluster, vaults and databases",
-    hint="drkit init --schema lists all keys; drkit init --to example.yaml --config-only writes an example",
+    hint="drkit.schema.json lists all keys; drkit init --config example.yaml --config-only writes an example",
     not_found_hint="specify the file with --config",
     tags=UNION_TAGS,
 )

@@ -160,7 +160,7 @@ class _PhaseRunner:
             finally:
                 injector.stop()
                 self.revert_failures = "; ".join(
-                    f"NOT reverted: {failure}; wait for its timer or run drkit drill undo"
+                    f"NOT reverted: {failure}; wait for its timer or run drkit drill revert"
                     for failure in injector.revert_errors
                 )
         for error in injector.errors:

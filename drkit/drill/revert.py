@@ -31,7 +31,7 @@ def undo_drills(config_file: Path | None, reporter: Reporter) -> CleanupResult:
     """
     file = find_config(config_file)
     cluster = open_target_cluster(load_config(file), file, reporter)
-    with lock_drills(cluster.name, "drill undo"):
+    with lock_drills(cluster.name, "drill revert"):
         cluster, result = _revert_all(cluster, reporter)
         try:
             if api_is_up(cluster):
@@ -55,7 +55,7 @@ def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
     def busy_error(holder: str) -> ClusterBusy:
         return ClusterBusy(
             f"another drill of this cluster is running on this machine: {holder}",
-            "wait for it, or stop it with Ctrl-C, which reverts its faults; after a kill, run drkit drill undo",
+            "wait for it, or stop it with Ctrl-C, which reverts its faults; after a kill, run drkit drill revert",
         )
 
     return state.exclusive_lock(f"drill-{slug(cluster)}", operation, 0.0, busy_error, lambda _: None)

@@ -24,7 +24,7 @@ _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _FILE_TYPE = yaml_validation.DocumentType(
     "scenario",
     "title, probes and faults",
-    hint="`drkit drill list --schema` prints the schema of the file; the bundled scenarios are good examples",
+    hint="chaos/scenario.schema.json in drkit's source lists all keys; the bundled scenarios are good examples",
     not_found_hint="`drkit drill list` shows the available scenarios",
     tags=TAGS,
 )

@@ -67,7 +67,7 @@ def export_escrow(
         DrkitError: a vault cannot be reached or opened.
     """
     text = loader.read_config_text(config_file)
-    _require_parent_directory(bundle_file, "--to")
+    _require_parent_directory(bundle_file, "--output")
     _require_parent_directory(printable, "--printable")
     bundle.encrypt(b"", config.escrow.recipients)  # validate the recipients before contacting the vaults
     for copy in open_copies(config).values():
@@ -76,7 +76,7 @@ def export_escrow(
     created = now.replace(microsecond=0)
     encrypted = _encrypt_bundle(config, material, created, bundle_file)
     if bundle_file is not None:
-        _write(bundle_file, encrypted.armored, "--to")
+        _write(bundle_file, encrypted.armored, "--output")
     keep_bundle(config, encrypted.armored)
     if printable is not None:
         printed = encrypted

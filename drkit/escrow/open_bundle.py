@@ -210,6 +210,6 @@ def extract_files(files: Mapping[str, bytes], directory: Path) -> None:
         partial.replace(directory)
         state.sync_directory(directory.parent)
     except OSError as error:
-        raise ConfigurationError(f"--into {directory}: cannot be written: {error.strerror}") from error
+        raise ConfigurationError(f"--output {directory}: cannot be written: {error.strerror}") from error
     finally:
         shutil.rmtree(partial, ignore_errors=True)

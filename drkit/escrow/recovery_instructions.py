@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from drkit.common.clock import format_timestamp
 from drkit.escrow.bundle import KEYS, EscrowedVault, KeyMaterial
 
-OPEN_COMMAND = "drkit keys open --bundle {bundle} --identity IDENTITY --into /dev/shm/escrow"
+OPEN_COMMAND = "drkit keys open --bundle {bundle} --identity IDENTITY --output /dev/shm/escrow"
 
 
 def recovery_steps(bundle_name: str) -> list[tuple[str, str]]:
@@ -32,7 +32,7 @@ def recovery_steps(bundle_name: str) -> list[tuple[str, str]]:
         ("If the cluster is running, back it up from this machine.", "cd /dev/shm/escrow && drkit adopt"),
         (
             "If no target in drkit.yaml is usable, extract the dumps and files into a directory.",
-            "drkit extract --into DIRECTORY",
+            "drkit extract --output DIRECTORY",
         ),
         (
             "Finally, rotate the exposed passphrases, signing key, tokens and SSH keys, and export a new bundle.",

@@ -49,7 +49,7 @@ class ArchivedPart(NamedTuple):
 
 
 class ContinuousArchive(Protocol):
-    """The part that a continuous archive has in ``backup``, ``status``, ``verify``, ``prune`` and ``accept-loss``."""
+    """The part that a continuous archive has in ``backup``, ``status``, ``verify``, ``prune`` and ``accept``."""
 
     @property
     def name(self) -> str:
@@ -61,7 +61,7 @@ class ContinuousArchive(Protocol):
         ...
 
     def loops(self) -> Sequence[Callable[[], NoReturn]]:
-        """Return the work of ``drkit schedule archive``. Each loop gets a thread, and an error ends them all."""
+        """Return the work of ``drkit schedule run --only-wal``. Each loop gets a thread, and an error ends them all."""
         ...
 
     def status(self, now: datetime) -> Sequence[ContinuousStatus]: ...

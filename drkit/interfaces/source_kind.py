@@ -282,7 +282,7 @@ class SourceKind(Generic[D]):
         return ()
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
-        """Return the files at or below the paths, for ``drkit points files``."""
+        """Return the files at or below the paths, for ``drkit points show --files``."""
         raise UsageError(f"{entry.name} has no list of files", "name a volume; drkit find NAMESPACE/ lists objects")
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
@@ -296,7 +296,7 @@ class SourceKind(Generic[D]):
 
     def format_item(self, entry: SourceEntry, vault: Vault, name: str, *, public: bool) -> str:
         """Return the text of one of the ``list_items``, without secrets. If ``public``, it has no other data either."""
-        raise UsageError(f"{name} cannot be printed", f"extract it: drkit extract --only {entry.name} --into DIR")
+        raise UsageError(f"{name} cannot be printed", f"extract it: drkit extract --only {entry.name} --output DIR")
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         """Compare the details of two complete backups of a source."""

@@ -32,7 +32,7 @@ MISSING_ARCHIVES_HINT = (
     "change the repository. An append-only repository still has them, and you can recover them by rolling "
     "back: copy the repository, find in its file `transactions` the last transaction N before the damage, and move "
     "hints.*, index.*, integrity.* and every file in data/ with a number above N away: drkit runbook "
-    "archives-missing. If you know why they are missing: drkit accept-loss missing/POINT"
+    "archives-missing. If you know why they are missing: drkit accept missing/POINT"
 )
 _MAX_SHOWN = 20
 

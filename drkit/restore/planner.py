@@ -293,4 +293,6 @@ def _check_partial_restore(kinds: Iterable[str], request: RestoreRequest) -> Non
         raise UsageError(f"--mode {request.mode} restores a full cluster, but --only selects a subset")
     for name in sorted(kinds):
         if name not in KINDS or KINDS[name].restorer.needs_rebuild:
-            raise UsageError(f"--only {name}: on its own, this source can only be extracted: drkit extract --into DIR")
+            raise UsageError(
+                f"--only {name}: on its own, this source can only be extracted: drkit extract --output DIR"
+            )

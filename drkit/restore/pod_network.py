@@ -60,7 +60,7 @@ nsenter -t "$pid" -n unshare -m sh -c "$lookup" sh "$file" | grep -q -w -F "$api
 _HINT = (
     "check the pods of the network plugin and of CoreDNS, and that firewalls pass the traffic between the nodes"
     " (VXLAN: 8472/udp, WireGuard: 51820/udp); then --resume\n"
-    "if a network policy in kube-system is the cause, go on anyway: --resume --accept-data-loss"
+    "if a network policy in kube-system is the cause, go on anyway: --resume --allow-data-loss"
 )
 
 

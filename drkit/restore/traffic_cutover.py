@@ -157,7 +157,7 @@ def _unless_data_is_given_up(call: StepCall) -> Iterator[None]:
             call.partial(call.step.id, reason=error.message, retry="check again once the suspended workloads run")
             return
         if call.context.given_up:
-            error.hint += "\nif the missing data is the cause, move the traffic anyway: --resume --accept-data-loss"
+            error.hint += "\nif the missing data is the cause, move the traffic anyway: --resume --allow-data-loss"
         raise
 
 

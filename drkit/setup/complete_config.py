@@ -76,7 +76,7 @@ def relocate_vaults(file: Path, location: str) -> Iterator[str]:
     moved = {name: config.vaults[name] for name, url in urls.items() if config.vaults[name].url != url}
     for name, vault in moved.items():
         if vault.is_remote and not vault.url.startswith(PLACEHOLDER_VAULT_URL):
-            raise UsageError(f"--vault: {file} already uses {vault.url}", "for another setup, add --to FILE")
+            raise UsageError(f"--vault: {file} already uses {vault.url}", "for another setup, add --config FILE")
         changes |= {("vaults", name, "url"): urls[name], ("vaults", name, "offsite"): None}
         changes["vaults", name, "ssh"] = vault_login(name) if location.startswith("ssh://") else None
     if moved:

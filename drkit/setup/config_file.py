@@ -375,7 +375,7 @@ def write_config(path: Path, text: str, *, force: bool) -> None:
 
 def file_exists_error(path: Path) -> UsageError:
     """Return the error for a configuration file that already exists."""
-    return UsageError(f"{path} already exists", "choose another file with --to, or overwrite it with --force")
+    return UsageError(f"{path} already exists", "choose another file with --config, or overwrite it with --force")
 
 
 def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:

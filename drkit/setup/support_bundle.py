@@ -46,10 +46,10 @@ def write_support_bundle(config_file: Path | None, to: Path) -> SupportBundle:
     text = "".join(f"\n===== {name} =====\n{content.rstrip()}\n" for name, content in sections.items())
     try:
         if to.exists() and not _is_bundle(to):
-            raise UsageError(f"{to} exists and is not a support bundle", "choose another file with --to")
+            raise UsageError(f"{to} exists and is not a support bundle", "choose another file with --output")
         state.write_durably(to, _HEADING + printable_lines(mask_credentials(text)))
     except OSError as error:
-        raise UsageError(f"cannot write {to}: {error.strerror}", "choose another file with --to") from error
+        raise UsageError(f"cannot write {to}: {error.strerror}", "choose another file with --output") from error
     return SupportBundle(written=to, sections=list(sections))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -49,7 +50,9 @@ def write_setup(request: SetupRequest) -> SetupResult:
         credentials = _write_credentials(request)
         state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
     except OSError as error:
-        raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
+        raise ConfigurationError(
+            f"cannot set up {request.to}: {error}", "choose another place with --config"
+        ) from error
     # Last, so that a failed run can be repeated without --force.
     config_file.write_config(request.to, config_file.render_config(request.found), force=request.force)
     return SetupResult(
@@ -58,6 +61,17 @@ def write_setup(request: SetupRequest) -> SetupResult:
         existing=[path for path, is_new in credentials.items() if not is_new],
         found=request.found,
     )
+
+
+def update_schema(config_path: Path) -> None:
+    """Bring the JSON schema beside a configuration up to date with this version of drkit, if there is one."""
+    schema_file = config_path.with_name(config_file.SCHEMA_FILE)
+
+    # Only editors read the schema, so a read-only directory must not stop the setup.
+    with suppress(OSError):
+        schema = json.dumps(config_schema())
+        if schema_file.read_bytes() != schema.encode():
+            state.write_durably(schema_file, schema, mode=0o644)
 
 
 def _write_credentials(request: SetupRequest) -> dict[Path, bool]:

@@ -216,7 +216,7 @@ class RestorePlan(Value):
     is_provisional: bool = False
     """The plan's recovery steps have not run yet. Nothing else runs until then."""
     losses: tuple[str, ...] = ()
-    """The reasons why the plan needs ``--accept-data-loss``."""
+    """The reasons why the plan needs ``--allow-data-loss``."""
     choices: tuple[str, ...] = ()
     """How the user can avoid those losses."""
     overwrites: tuple[str, ...] = ()
@@ -247,7 +247,7 @@ class RestorePlan(Value):
     def accepts_further_loss(self) -> bool:
         """Whether a step may accept a loss that the plan could not foresee.
 
-        If the plan itself needs ``--accept-data-loss``, the user gave the option for that, and has to give it again.
+        If the plan itself needs ``--allow-data-loss``, the user gave the option for that, and has to give it again.
         """
         return self.request.accept_failures or (self.request.accept_data_loss and not self.losses)
 

@@ -3,7 +3,7 @@
 A step that fails, or makes no progress, blocks only the steps that need it. The restore gives it up:
 
 - without trying, if the user names its source with ``--give-up``;
-- after one more try, with ``--resume --accept-data-loss``;
+- after one more try, with ``--resume --allow-data-loss``;
 - without asking, if the target has refused what the data belongs to, because every attempt would fail alike.
 
 The source's remaining steps are then skipped, its workloads stay suspended, and the restore exits with 3.
@@ -96,7 +96,7 @@ def _hint(call: StepCall, error: DrkitError) -> str:
         return ""
     command = f"drkit restore --to {call.context.plan.target} --resume"
     if not isinstance(error, _SHARED_FAILURES):
-        return f"to try once more, and go on without what fails again: {command} --accept-data-loss"
+        return f"to try once more, and go on without what fails again: {command} --allow-data-loss"
     if call.step.source and error.unreadable:
         return f"if the vault is lost, go on without this source: {command} --give-up {shlex.quote(call.step.source)}"
     return ""

@@ -80,7 +80,7 @@ class RestoreRequest(Value):
     accept_data_loss: bool = False
     """Go on despite the loss for which the restore would be refused; see ``RestorePlan.accepts_further_loss``."""
     accept_failures: bool = False
-    """Go on without the data that an earlier attempt failed to restore: ``--resume --accept-data-loss``."""
+    """Go on without the data that an earlier attempt failed to restore: ``--resume --allow-data-loss``."""
     give_up: tuple[str, ...] = ()
     """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
     strict: bool = False

@@ -278,7 +278,7 @@ _RULES = (
     _Rule(
         errors.VerificationFailed,
         "was replaced: it holds another repository than the one that this machine has used",
-        "restore the right directory; if you recreated the vault yourself: drkit vault forget {vault}",
+        "restore the right directory; if you recreated the vault yourself: drkit accept replaced/{vault}",
         frozenset({guard.OTHER_REPOSITORY_STATUS}),
     ),
     _Rule(
@@ -383,7 +383,7 @@ _RULES = (
     ),
     _Rule(
         errors.VaultRolledBack,
-        "was rolled back to an older state; if you restored it from a snapshot: drkit accept-loss rollback",
+        "was rolled back to an older state; if you restored it from a snapshot: drkit accept rollback",
         "otherwise an attacker may be hiding newer backups: drkit runbook vault-rolled-back",
         frozenset({64}),
     ),

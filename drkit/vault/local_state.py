@@ -58,7 +58,7 @@ def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
     """Return the error for a repository that disappeared after this machine used it."""
     return NoRepository(
         f"vault {vault.name}: the repository no longer exists\n{error.message}",
-        f"mount or restore it; to create a new one instead: drkit vault forget {vault.name}",
+        f"mount or restore it; to create a new one instead: drkit accept replaced/{vault.name}",
     )
 
 

@@ -216,7 +216,7 @@ class SourceKindSuite:
         with pytest.raises(RestoreFailed, match="no progress") as stopped:
             restore(world.site, request.replace(only=(name, NEIGHBOR)), print, PlainReporter())
         assert world.neighbor.read_text() == "content\n"
-        assert "--resume --accept-data-loss" in stopped.value.hint
+        assert "--resume --allow-data-loss" in stopped.value.hint
         report = resume(world.site, request.replace(accept_data_loss=True), print, PlainReporter())
         assert report.finished
         assert [name in item.what for item in report.partial] == [True]

@@ -148,7 +148,7 @@ def test_a_rehearsal_is_destroyed_without_the_name(user: User) -> None:
     assert not user.has(server)
 
 
-@pytest.mark.parametrize("option", ["rehearse stop", "rehearse stop --expired", "teardown"])
+@pytest.mark.parametrize("option", ["rehearsals stop", "rehearsals stop --expired", "teardown"])
 def test_a_rehearsal_that_became_production_is_kept(user: User, option: str) -> None:
     """After a disaster the user may point DNS or drkit.yaml at a rehearsal that happened to be running."""
     server = user.restored(StatusEntry(status=RunStatus.FINISHED), expires=EXPIRED)
@@ -164,7 +164,7 @@ def test_a_kept_rehearsal_does_not_stop_the_reaper(user: User) -> None:
     retained = user.restored(expires=EXPIRED)
     other = user.restored(expires=EXPIRED, restore="20250301t050000z-def456")
     user.configure(server=retained.name)
-    user.run("rehearse stop --expired", expect=14)
+    user.run("rehearsals stop --expired", expect=14)
     assert (user.has(retained), user.has(other)) == (True, False)
 
 
@@ -184,13 +184,13 @@ def test_giving_up_the_old_cluster_requires_the_name(user: User) -> None:
 
 def test_stopping_rehearsals_leaves_a_real_restore_alone(user: User) -> None:
     def listed() -> str:
-        return CliRunner().invoke(app, ["rehearse", "list", "--config", str(user.file)]).stdout
+        return CliRunner().invoke(app, ["rehearsals", "list", "--config", str(user.file)]).stdout
 
     rehearsal = user.restored(expires="2099-01-01T00:00:00Z")
     real = user.restored(restore="20250301t050000z-def456")
-    user.refused("rehearse stop --expired", expect=0)
+    user.refused("rehearsals stop --expired", expect=0)
     assert [line.split() for line in listed().splitlines()[1:]] == [
         [RESTORE, "new", "unfinished", "2099-01-01T00:00:00Z"]
     ]
-    user.run("rehearse stop")
+    user.run("rehearsals stop")
     assert (user.has(rehearsal), user.has(real), listed()) == (False, True, "no rehearsals\n")

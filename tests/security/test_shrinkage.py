@@ -145,10 +145,10 @@ def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: 
         assert "public.purchase: 2000 → 0 rows" in site.run("backup").out
         bad = site.points()[0]["id"]
         site.run("schedule", "once", "backup/databases")
-        assert f"drkit accept-loss shrinkage/{bad}" in json.loads(receiver.sent.pop().body)["message"]
+        assert f"drkit accept shrinkage/{bad}" in json.loads(receiver.sent.pop().body)["message"]
         assert any(good in reason for reason in site.run("status", "--json", expect=None).json()["reasons"])
         assert 'drkit_vault_shrunk_sources{cluster="shop",vault="databases"} 1' in site.run("metrics").out
-        site.run("accept-loss", f"shrinkage/{bad}", expect=2)
+        site.run("accept", f"shrinkage/{bad}", expect=2)
         site.run("points", "drop", good, "--confirm", "shop", expect=16)
         assert good in site.run("prune", "--json").json()["vaults"]["databases"]["kept"]
 

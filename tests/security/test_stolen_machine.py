@@ -120,7 +120,7 @@ def test_copied_credentials_are_reported_as_shared(
 def test_init_creates_separate_append_only_credentials(site: Site, account: LoopbackStorageBox) -> None:
     """The generated configuration passes the security checks, and each key opens only its own vault."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
-    site.run("init", "--vault", url, "--to", "drkit.yaml", "--config-only")
+    site.run("init", "--vault", url, "--config", "drkit.yaml", "--config-only")
     (disabled,) = re.findall(r"(?m)^#   cluster:.*\n(?:#     .*\n)+", site.config.read_text())
     site.config.write_text(site.config.read_text().replace(disabled, re.sub(r"(?m)^# ", "", disabled)))
     uploaded = sftp(account.full_key, account.port, f"put {site.path}/vault-keys.pub .ssh/authorized_keys")
@@ -163,7 +163,7 @@ def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small_databa
     point = site.run("backup", "--json").json()["id"]
     pruner.run("prune")
     site.borg("delete", "--glob-archives", f"*{point}*")
-    site.run("accept-loss", "rollback/databases", "--confirm", "shop")
+    site.run("accept", "rollback/databases", "--confirm", "shop")
     assert point in pruner.run("prune", expect=13).err
-    pruner.run("accept-loss", "rollback/databases", "--confirm", "shop")
+    pruner.run("accept", "rollback/databases", "--confirm", "shop")
     pruner.run("prune")

@@ -227,7 +227,7 @@ def test_unencrypted_substitute_receives_no_data(backups: TwoVaultBackups) -> No
     before = list(borg_segments.chunks(backups.repository))
     assert "was replaced" in backups.site.run("backup", expect=13).err
     backups.machine("blank").run("backup", expect=13)
-    backups.site.run("accept-loss", "rollback/databases", "--confirm", "shop", expect=13)
+    backups.site.run("accept", "rollback/databases", "--confirm", "shop", expect=13)
     assert list(borg_segments.chunks(backups.repository)) == before
 
 
@@ -237,10 +237,7 @@ def test_swapped_repository_is_detected(backups: TwoVaultBackups) -> None:
     backups.replace_repository(backups.site.path / "offsite")
     assert "another repository" in backups.site.run("verify", expect=13).err
     assert not verdicts(backups.machine("blank"), "latest", expect=13)[f"point {backups.newest['id']}"]
-    assert (
-        "another repository"
-        in backups.site.run("accept-loss", "rollback/databases", "--confirm", "shop", expect=13).err
-    )
+    assert "another repository" in backups.site.run("accept", "rollback/databases", "--confirm", "shop", expect=13).err
 
 
 def test_restore_asks_about_a_hidden_newest_point(backups: TwoVaultBackups) -> None:
@@ -269,11 +266,11 @@ def test_replay_is_refused_until_it_is_accepted(backups: TwoVaultBackups) -> Non
     copy_over(backups.site.path / "state", backups.site.path / "pod")
     backups.replace_repository(backups.snapshot)
     refused, planned, accepted, _ = backups.site.run_runbook(pages()["vault-rolled-back"])
-    assert "drkit accept-loss rollback" in refused.err
+    assert "drkit accept rollback" in refused.err
     assert backups.newest["id"] in planned.out
     assert backups.newest["id"] in accepted.out
     backups.machine("pod").run("prune", "--plan")
-    assert backups.site.run("accept-loss", "rollback", "--json").json()["losses"] == []
+    assert backups.site.run("accept", "rollback", "--json").json()["losses"] == []
     backups.replace_repository(backups.snapshot)
     assert "was rolled back" in backups.site.run("prune", "--plan", expect=13).err
 
@@ -283,7 +280,7 @@ def test_rolled_back_vault_is_readable_if_the_acceptance_cannot_be_stored(backup
     backups.drop_offsite()
     backups.replace_repository(backups.snapshot)
     (backups.site.path / "signing.key").unlink()
-    assert "can restore" in backups.site.run("accept-loss", "rollback", "--confirm", "shop", expect=12).err
+    assert "can restore" in backups.site.run("accept", "rollback", "--confirm", "shop", expect=12).err
     assert [point["id"] for point in backups.site.points()] == [backups.older["id"]]
 
 
@@ -293,7 +290,7 @@ def test_no_nonce_is_used_twice_after_a_rollback(backups: TwoVaultBackups) -> No
     reserved = int((backups.repository / "nonce").read_text(), 16)
     backups.replace_repository(backups.snapshot)
     before = set(borg_segments.chunks(backups.repository))
-    backups.machine("laptop").run("accept-loss", "rollback/databases", "--confirm", "shop")
+    backups.machine("laptop").run("accept", "rollback/databases", "--confirm", "shop")
     backups.machine("pod").run("backup")
     assert min(chunk.nonce for chunk in set(borg_segments.chunks(backups.repository)) - before) >= reserved
 
@@ -303,7 +300,7 @@ def test_expected_point_must_be_in_every_vault(backups: TwoVaultBackups) -> None
     backups.replace_repository(backups.snapshot)
     blank = backups.machine("blank")
     expected = ("--expect-point", backups.newest["id"])
-    for action in ("restore --to spare", "extract --into files", "restore --to spare --from-vault databases"):
+    for action in ("restore --to spare", "extract --output files", "restore --to spare --from-vault databases"):
         assert "not found in vault databases" in blank.run(*action.split(), *expected, expect=15).err
     blank.run("restore", "--to", "spare", "--plan", "--from-vault", "offsite", *expected)
 
@@ -314,10 +311,10 @@ def test_every_command_refuses_a_changed_id(backups: TwoVaultBackups) -> None:
     backups.replace_repository(backups.snapshot)
     borg_segments.set_repository_id(backups.repository, "ab" * 32)
     before = borg_segments.read_files(backups.repository)
-    for command in ("backup", "points", "verify", "prune", "check", "restore --to spare", "accept-loss rollback"):
+    for command in ("backup", "points", "verify", "prune", "check", "restore --to spare", "accept rollback"):
         refused = backups.site.run(*command.split(), expect=13)
         assert "another repository" in refused.out + refused.err
-    backups.site.run("vault", "forget", "databases", "--confirm", "shop")
+    backups.site.run("accept", "replaced/databases", "--confirm", "shop")
     assert "id that was changed" in backups.site.run("backup", expect=13).err
     assert borg_segments.read_files(backups.repository) == before
 
@@ -327,9 +324,9 @@ def test_recreated_vault_is_used_once_the_old_one_is_forgotten(backups: TwoVault
     """Forgetting needs the cluster's name, and does not let a replay of the old repository pass."""
     backups.drop_offsite()
     shutil.rmtree(backups.repository)
-    assert "drkit vault forget databases" in backups.site.run("check", expect=10).out
-    backups.site.run("vault", "forget", "databases", expect=2)
-    backups.site.run("vault", "forget", "databases", "--confirm", "shop")
+    assert "drkit accept replaced/databases" in backups.site.run("check", expect=10).out
+    backups.site.run("accept", "replaced/databases", expect=2)
+    backups.site.run("accept", "replaced/databases", "--confirm", "shop")
     backups.replace_repository(backups.snapshot)
     assert "was rolled back" in backups.site.run("backup", expect=13).err
     shutil.rmtree(backups.repository)

@@ -181,8 +181,8 @@ def render_result(report: FailoverReport) -> list[str]:
     if report.applied:
         lines += [
             "next: drkit.yaml and the nodes have changed: drkit keys export; drkit backup",
-            "next: renew the nightly baseline: drkit drill run --suite nightly; drkit drill accept",
-            "to revert: drkit harden --undo",
+            "next: renew the nightly baseline: drkit drill run --suite nightly; drkit drill baseline",
+            "to revert: drkit harden --revert",
         ]
     elif report.changes:
         lines.append("no setting was changed")

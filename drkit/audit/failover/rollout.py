@@ -66,7 +66,7 @@ def roll_back(cluster: DrillCluster, steps: Sequence[RolloutStep], known: set[st
                 step.apply()
             except DrkitError as error:
                 raise SourceFailed(
-                    f"{step.subject} was NOT reverted: {error.message}", "drkit harden --undo"
+                    f"{step.subject} was NOT reverted: {error.message}", "drkit harden --revert"
                 ) from error
             try:
                 wait_until_healthy(cluster, known, after_election=step.sets_grace)

@@ -165,7 +165,7 @@ def _apply(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) ->
         earlier = file.read()
         record = earlier or UndoRecord(baseline=baseline.read(), before=report.before)
         file.write(record.replace(objects=(*record.objects, *plan.objects), checks=(*record.checks, *plan.checks)))
-        # Declared first: after a crash, `drkit harden` completes the changes, and `--undo` reverts them.
+        # Declared first: after a crash, `drkit harden` completes the changes, and `--revert` reverts them.
         _declare(cluster, plan.section)
         unchanged = baseline.read()
         # The old windows would hide a regression, and raise an alarm about the stated price.
@@ -173,7 +173,7 @@ def _apply(cluster: DrillCluster, report: FailoverReport, reporter: Reporter) ->
         try:
             roll_out(cluster, plan.steps, reporter)
         except KeyboardInterrupt:
-            reporter.warn("partly applied: the next drkit harden, also a scheduled one, continues; --undo reverts")
+            reporter.warn("partly applied: the next drkit harden, also a scheduled one, continues; --revert reverts")
             raise
         except DrkitError as error:
             _declare(cluster, cluster.config.failover)
@@ -226,7 +226,7 @@ def undo_failover(cluster: DrillCluster, reporter: Reporter, *, plan: bool) -> F
                 baseline_file(cluster.name).write(baseline.replace(settings_changed=SystemClock().now()))
             file.remove()
     if not was_up:
-        reporter.warn("the API was down, so agents may be unknown: run drkit harden --undo again")
+        reporter.warn("the API was down, so agents may be unknown: run drkit harden --revert again")
     return FailoverUndo(cluster=cluster.name, plan=plan, reverted=tuple(step.subject for step in steps))
 
 

@@ -107,7 +107,7 @@ def _check_operator_version(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
             message=f"CloudNativePG {installed} runs here and drkit supports {oldest} to {newest}: a restore may fail",
             fix=Fix(
                 "use a supported version, or rehearse a restore with this one",
-                commands=("drkit rehearse start --to <target> --for 4h",),
+                commands=("drkit rehearse --keep --to <target> --for 4h",),
             ),
             lasting=True,
         )

@@ -141,7 +141,7 @@ def _build_line(name: str, points: Sequence[TrendPoint]) -> TrendLine:
 
 
 def render_trend(trend: Trend) -> list[str]:
-    """Return the lines of ``drill report --trend``: a row per run, newest last, then the statistics."""
+    """Return the lines of ``drill list NAME``: a row per run, newest last, then the statistics."""
     headings = ["RUN", "VERDICT", *(printable(line.probe.upper()) for line in trend.lines)]
     rows = [
         [printable(run.run), run.outcome, *(_text_cell(line, index) for line in trend.lines)]

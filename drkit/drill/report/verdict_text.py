@@ -52,7 +52,7 @@ def render_verdict_summary(verdict: Verdict) -> list[str]:
     if verdict.outcome == INVALID:
         lines.append(_INVALID_NEXT_STEP)
     elif verdict.outcome == PASSED and any(series.needs_baseline for series in verdict.series):
-        lines.append("next: record a baseline, so that a longer outage raises an alarm: drkit drill accept")
+        lines.append("next: record a baseline, so that a longer outage raises an alarm: drkit drill baseline")
     return [printable(line) for line in lines]
 
 

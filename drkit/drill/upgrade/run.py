@@ -117,7 +117,7 @@ def _removing_servers(site: Site, request: UpgradeRequest, reporter: Reporter) -
     """Yield a list that has a finding after the block if the servers still exist."""
     target = request.restore.target
     leftovers = list[Finding]()
-    left = partial(Finding, code=NOT_REMOVED, hint=f"drkit rehearse stop --to {target}")
+    left = partial(Finding, code=NOT_REMOVED, hint=f"drkit rehearsals stop --to {target}")
     with shutdown.reverting():
         try:
             yield leftovers

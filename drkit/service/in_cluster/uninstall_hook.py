@@ -39,7 +39,7 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
     for line in cleanup.reverted:
         reporter.note(line)
     if cleanup.failed:
-        raise FaultFailed("\n".join(["cannot revert the leftovers of a drill:", *cleanup.failed]), "drkit drill undo")
+        raise FaultFailed("\n".join(["cannot revert the leftovers of a drill:", *cleanup.failed]), "drkit drill revert")
 
 
 def _stop_other_pods(release: ChartRelease) -> None:

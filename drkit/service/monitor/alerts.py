@@ -32,12 +32,12 @@ _HINTS = {
     "verify": "drkit verify; do not change the vault until you know the cause",
     "verify-deep": "drkit verify --deep",
     "copy": "drkit check; then drkit copy",
-    "copy-wal": "drkit check; then drkit copy --only-wal",
+    "copy-wal": "drkit check; then drkit schedule once copy-wal",
     "prune": "drkit prune",
     "harden": "drkit harden --plan",
-    "reap": "drkit rehearse stop --expired --to TARGET; leftover resources are still billed",
-    "check": "drkit check --targets",
-    "drills": "drkit drill report",
+    "reap": "drkit rehearsals stop --expired --to TARGET; leftover resources are still billed",
+    "check": "drkit check",
+    "drills": "drkit drill list --last",
     "rehearsal": "drkit status",
 }
 

@@ -60,7 +60,7 @@ def write_textfile(status: ClusterStatus, path: Path) -> None:
     except OSError as error:
         raise DeliveryFailed(
             f"{path} cannot be written: {error.strerror or error}",
-            "grant this user write access; for the systemd service, regenerate the unit: drkit schedule unit",
+            "grant this user write access; for the systemd service, regenerate the unit: drkit schedule install",
         ) from error
 
 

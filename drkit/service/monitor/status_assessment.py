@@ -242,7 +242,7 @@ def _check_points(facts: StatusFacts) -> Iterator[Finding]:
             key = hashlib.sha256(archive_names.strip_point_ids(problem).encode()).hexdigest()[:_KEY_DIGEST_LENGTH]
             yield _risk(f"problem/{key}", problem, "drkit verify")
     for notice in shrinkage_findings(facts.shrinkage):
-        hint = f"drkit accept-loss shrinkage/{notice.subject.rpartition('/')[2]}  # or drkit undo"
+        hint = f"drkit accept shrinkage/{notice.subject.rpartition('/')[2]}  # or drkit undo"
         yield notice.replace(severity=Severity.ERROR, hint=hint)
     for volume in facts.status.volumes:
         name = Ref(volume.namespace, volume.claim)
@@ -339,7 +339,7 @@ def _check_local_records(facts: StatusFacts) -> Iterator[Finding]:
             outcome = "exceeded its window" if drill.outcome == EXCEEDED else "was invalid"
             yield _note(f"drill/{drill.scenario}", text + outcome, hint)
     if any(drill.needs_baseline for drill in facts.drills):
-        yield _note("drills", "the last drills had no baseline to be compared with", "drkit drill accept")
+        yield _note("drills", "the last drills had no baseline to be compared with", "drkit drill baseline")
     for restore in facts.restores:
         if restore.unrestored:
             text = f"the last restore to {restore.target} ({format_timestamp(restore.started)}) was partial"

@@ -47,12 +47,12 @@ def run_wal_archiver(site: Site, reporter: Reporter) -> NoReturn:
 
 
 def _archiver_argv(config_file: Path) -> list[str]:
-    return [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
+    return [*process.DRKIT_ARGV, "schedule", "run", "--only-wal", "--config", str(config_file)]
 
 
 @contextmanager
 def supervise_wal_archiver(config_file: Path, log: Log) -> Iterator[None]:
-    """Run ``drkit schedule archive`` for the duration of the context, and restart it whenever it exits.
+    """Run ``drkit schedule run --only-wal`` for the duration of the context, and restart it whenever it exits.
 
     The archiver is a separate process, so that it can be stopped at any moment.
     """

@@ -189,7 +189,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
     if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # Do not delete objects from the cluster while a drill measures it.
-        yield make_job(REAP, schedule.reap, cluster, "rehearse", "stop", "--expired", *common)
+        yield make_job(REAP, schedule.reap, cluster, "rehearsals", "stop", "--expired", *common)
     if schedule.drills is not None:
         # Drills disrupt the cluster, so no other job may run at the same time.
         yield make_job(
@@ -201,7 +201,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
     elif schedule.rehearsal is not None:
         lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
-        command = ("rehearse", "start", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
+        command = ("rehearse", "--keep", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--for", lifetime)
         job = make_job(REHEARSAL, schedule.rehearsal, vaults, *command, *common)
         yield _with_volumes(config, job, job.limit)  # it keeps the limit, because its servers cost money
 
@@ -210,7 +210,7 @@ def _disposable_rehearsal(mode: str, file: Path) -> tuple[str, ...]:
     for plugin in installed_plugins().values():
         if plugin.disposable:
             return (*plugin.rehearsal_arguments(mode), "--json")
-    return ("rehearse", "start", *_common_options(file))  # fails and asks for a target; the other jobs still run
+    return ("rehearse", "--keep", *_common_options(file))  # fails and asks for a target; the other jobs still run
 
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
@@ -220,9 +220,7 @@ def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     make_job = partial(_make_job, schedule)
     if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
-        yield make_job(
-            WAL_LAG, JobConfig(cron="*/10 * * * *"), frozenset({WAL}), "schedule", "archive", "--check", *common
-        )
+        yield make_job(WAL_LAG, JobConfig(cron="*/10 * * * *"), frozenset({WAL}), "schedule", "wal-lag", *common)
     if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
         yield make_job(CHECK, schedule.check, vaults, "check", "--targets", *common)
     if schedule.notify is not None and config.notify.urls:

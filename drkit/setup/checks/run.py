@@ -91,7 +91,7 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
 
 def _without_repeated_causes(results: list[Finding]) -> list[Finding]:
     """Report a host key once: not for each vault on that host, and not for the other checks of these vaults."""
-    untrusted = [result for result in results if "--accept-host-key" in result.hint]
+    untrusted = [result for result in results if "--trust-host-key" in result.hint]
     dependents = tuple(f" of {result.subject}" for result in untrusted)
     first = {result.hint: result for result in reversed(untrusted)}
     return [

@@ -181,7 +181,7 @@ class LoadDump(Step):
 
 def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
     if _is_original(pod, plan):
-        # With other sources in the plan, --accept-data-loss may have been given for one of those.
+        # With other sources in the plan, --allow-data-loss may have been given for one of those.
         return "optional" if plan.accepts_further_loss and len(plan.sources) == 1 else "required"
     # A new workload has no data, unless it got a volume that outlived the old cluster.
     return "optional" if plan.mode is RestoreMode.PARTIAL or plan.request.volumes == FROM_BACKUP else "never"
@@ -205,7 +205,7 @@ def _judge_load(pod: WorkloadPod, call: StepCall, refused: list[str], *, retry: 
     if lost and not any(actual.values()):
         raise SourceFailed(f"empty after the load: {'; '.join(reasons)}")
     if reasons and not allow_partial:
-        raise SourceFailed(f"after the load, {'; '.join(reasons)} (--accept-data-loss keeps such a result)")
+        raise SourceFailed(f"after the load, {'; '.join(reasons)} (--allow-data-loss keeps such a result)")
     for reason in reasons:
         call.partial(source.name, reason=reason, retry=retry)
     if expired:

@@ -47,7 +47,7 @@ keep_copy() {
 # Continue without protection only if the user has accepted that.
 unprotected() {
     print_errors
-    [ "$policy" = optional ] || fail "$1; fix the cause, or overwrite the data anyway with --accept-data-loss"
+    [ "$policy" = optional ] || fail "$1; fix the cause, or overwrite the data anyway with --allow-data-loss"
     warn "$1"
 }
 

@@ -227,7 +227,9 @@ class DatabaseDump:
                 self._require_unchanged(list_replaced_names(self._session))
             return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
         except UnsupportedDump as error:
-            self._warnings.append(f"{error}: this version of drkit can only extract the dump (--into), for pg_restore")
+            self._warnings.append(
+                f"{error}: this version of drkit can only extract the dump (--output), for pg_restore"
+            )
             return {}
         except StatementFailed as error:
             raise SourceFailed(f"{self.access.display_name}: {process.tail(str(error))}") from error

@@ -111,7 +111,7 @@ class _ClaimStep(Step):
 
     def report_problems(self, call: StepCall, restored: RestoredFiles) -> None:
         for problem in restored.problems:
-            retry = f"drkit extract --only {self.source} --path PATH --into DIRECTORY"
+            retry = f"drkit extract --only {self.source} --path PATH --output DIRECTORY"
             call.partial(f"files of {self.source}", reason=printable_name(problem), retry=retry)
 
 

@@ -39,7 +39,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
     - the partial copies from which a restore completes the newest one;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
-      ``drkit accept-loss``;
+      ``drkit accept``;
     - the last backup of a cluster that a restore has replaced, for 30 days: the restore may have used an earlier one;
     - what an undo has saved, for 14 days. Such a point counts for no other rule.
 

@@ -152,7 +152,7 @@ def select_point(point: Point, *, only: Sequence[str] = (), accept_data_loss: bo
     if any(entry.name not in complete and is_selected(entry, only) for entry in point.sources):
         text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
         if not accept_data_loss:
-            hint = "restore what it has with --accept-data-loss, or choose another: drkit points"
+            hint = "restore what it has with --allow-data-loss, or choose another: drkit points"
             if point.pruned_sources:
                 hint += (
                     f"; or use the newest backup of each source at that time: --at {format_timestamp(point.created)}"
@@ -172,7 +172,7 @@ def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collecti
     if absent:
         vault, names = next(iter(absent.items()))
         error = unconfigured_vault_error(vault, ", ".join(names))
-        error.hint += "; or restore without these sources: --accept-data-loss"
+        error.hint += "; or restore without these sources: --allow-data-loss"
         raise error
 
 

@@ -123,7 +123,7 @@ class ListItems(ConsoleRequest[ItemList]):
 
 
 class ShowItem(ConsoleRequest[PrintedItem]):
-    """``drkit points print``, with only the values that are neither data nor credentials."""
+    """``drkit points show --object``, with only the values that are neither data nor credentials."""
 
     activity: ClassVar = "Reading the object from the vault"
 

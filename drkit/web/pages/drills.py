@@ -64,7 +64,7 @@ class RecordedDrill(Value):
 
 
 class ShowDrill(ConsoleRequest[RecordedDrill]):
-    """``drkit drill report``."""
+    """``drkit drill list --last``."""
 
     max_age: ClassVar = 300.0
 

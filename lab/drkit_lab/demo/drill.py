@@ -24,7 +24,7 @@ def run(demo: ClusterDemo) -> None:
     """Run the drill and check its verdict."""
     with demo.step("Kill the PostgreSQL primary and measure the outage") as step:
         demo.drkit("drill", "run", _SCENARIO, tolerated={_EXCEEDED})
-        verdict = demo.site.drkit_json("drill", "report", tolerated={_EXCEEDED})
+        verdict = demo.site.drkit_json("drill", "list", "--last", tolerated={_EXCEEDED})
         promoted = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
         (ledger,) = verdict["ledgers"]
         if not promoted or ledger["lost"] or not ledger["acknowledged"]:

@@ -46,7 +46,7 @@ APP = "/apis/apps/v1/namespaces/docfast/deployments/docfast"
 CLUSTERS = "/apis/postgresql.cnpg.io/v1/namespaces/postgres/clusters"
 HEALTHY = {"status": {"phase": "Cluster in healthy state", "readyInstances": 2}}
 HARDEN = ("harden", "--failover", "15s", "--no-drills", "--confirm", "shop")
-UNDO = ("harden", "--undo", "--confirm", "shop")
+UNDO = ("harden", "--revert", "--confirm", "shop")
 CONFIG = """\
 cluster: {name: shop, kubeconfig: %s}
 vaults: {cluster: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
@@ -307,4 +307,4 @@ def test_night_needs_redundancy_and_skips_what_it_cannot_run(owner: Owner) -> No
     assert names < {gap["scenario"] for gap in result["not_run"]}
     assert "main-db" not in owner.run(*nightly, "--plan", "--cluster", "postgres/second")
     assert "available: postgres/main-db" in owner.run(*nightly, "--cluster", "postgres/typo", expect=16)
-    assert "worker-down" in owner.run("drill", "accept")
+    assert "worker-down" in owner.run("drill", "baseline")

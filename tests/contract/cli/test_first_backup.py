@@ -17,7 +17,7 @@ from tests.support.terminal import Answers, converse
 
 pytestmark = pytest.mark.slow
 
-WRITE_CONFIG = ("init", "--config-only", "--database", "shop", "--to", "drkit.yaml")
+WRITE_CONFIG = ("init", "--config-only", "--database", "shop", "--config", "drkit.yaml")
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def drkit(*words: str, expect: int = 0) -> Result:
 
 
 def run_init(site: Site, answers: Answers) -> str:
-    status, screen = converse([DRKIT, "init", "--to", "drkit.yaml"], answers, site.env())
+    status, screen = converse([DRKIT, "init", "--config", "drkit.yaml"], answers, site.env())
     assert status == 0, screen
     return screen
 
@@ -87,7 +87,7 @@ def test_suggested_commands_work_with_a_configuration_elsewhere(
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     option = "--config 'my shop/drkit.yaml'"
-    output = drkit(*WRITE_CONFIG, "--to", "my shop/drkit.yaml").stdout
+    output = drkit(*WRITE_CONFIG, "--config", "my shop/drkit.yaml").stdout
     assert output.endswith(f" drkit init {option}\n")
     status = drkit("init", *shlex.split(option)).stdout
     assert f"PING_URL=https://… drkit init {option}" in status
@@ -103,7 +103,7 @@ def test_paths_in_the_home_directory_fit_80_columns(
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     config = str(home / "shop/drkit.yaml")
-    output = drkit(*WRITE_CONFIG, "--to", config).stdout
+    output = drkit(*WRITE_CONFIG, "--config", config).stdout
     assert output.endswith("run: drkit init --config ~/shop/drkit.yaml\n")
     for command, code in (("backup", 0), ("verify", 0), ("points show latest", 0), ("check", 0), ("status", 24)):
         output += drkit(*command.split(), "--config", config, expect=code).stdout
@@ -126,13 +126,13 @@ def test_second_setup_with_the_same_name_is_refused(
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     drkit(*WRITE_CONFIG)
-    drkit(*WRITE_CONFIG, "--to", "second/drkit.yaml")
+    drkit(*WRITE_CONFIG, "--config", "second/drkit.yaml")
     drkit("backup")
     commands = ("backup", "verify", "status", "check", "schedule show", "keys export", "drill run worker-down")
     for command in commands:
         error = drkit(*command.split(), "--config", "second/drkit.yaml", expect=4).stderr
         assert f"{site.config} also uses the name shop" in error
-    restore = CliRunner().invoke(app, "extract --into out --config second/drkit.yaml")
+    restore = CliRunner().invoke(app, "extract --output out --config second/drkit.yaml")
     assert "also uses the name" not in restore.output
 
     (site.path / "copy.yaml").write_text(site.config.read_text())
@@ -166,7 +166,7 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert job.json()["outcome"] == "done"
     messages = [json.loads(line)["message"] for line in job.err.splitlines()]
     assert any("borg exited" in message for message in messages)
-    assert "[Service]" in json.loads(drkit("schedule", "unit", "--json").stdout)["unit"]
+    assert "[Service]" in json.loads(drkit("schedule", "install", "--print", "--json").stdout)["unit"]
     assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
 

@@ -68,7 +68,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
 
 def init(directory: Path, *arguments: str) -> tuple[int, str]:
     """Run ``drkit init`` and return its exit code and output."""
-    result = CliRunner().invoke(app, ["init", "--config-only", "--to", str(directory / "drkit.yaml"), *arguments])
+    result = CliRunner().invoke(app, ["init", "--config-only", "--config", str(directory / "drkit.yaml"), *arguments])
     return result.exit_code, result.output
 
 

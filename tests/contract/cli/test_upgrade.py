@@ -56,7 +56,7 @@ def test_record_of_another_format_stops_pruning_but_not_backups(site: Site, smal
 
 def test_point_of_another_format_is_reported_and_never_pruned(site: Site, small_database: str) -> None:
     site.write({"shop": small_database}, extra_yaml=unpack(Path(__file__).with_name("vault_of_format_1.tar.gz"), site))
-    assert "has format 1" in site.run("extract", "--into", "out", expect=13).err
+    assert "has format 1" in site.run("extract", "--output", "out", expect=13).err
     new = site.run("backup", "--json").json()["id"]
 
     assert "the version that wrote it" in site.run("prune", expect=13).err

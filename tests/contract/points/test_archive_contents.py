@@ -153,7 +153,7 @@ def test_unreachable_host_is_a_warning_in_a_complete_backup(site: ClusterSite) -
 
 
 def test_manifests_are_written_out_as_a_tree(site: ClusterSite, tmp_path: Path) -> None:
-    """``extract --into`` gives one readable file for each object, and refuses to write over anything."""
+    """``extract --output`` gives one readable file for each object, and refuses to write over anything."""
     sealed = site.backup(topology=True)
     out = tmp_path / "out"
     vaults = {"cluster": site.vault}

@@ -1,4 +1,4 @@
-"""``drkit find``, ``points print`` and ``points diff``, with a real source of every kind."""
+"""``drkit find``, ``points show --object`` and ``points diff``, with a real source of every kind."""
 
 from __future__ import annotations
 
@@ -135,8 +135,8 @@ def test_printed_secret_is_masked(world: EveryKind) -> None:
     world.pod.memory.resources.append(secrets)
     world.pod.memory.add(secrets, {"metadata": metadata, "data": {"password": "c2VjcmV0"}})
     point = world.back_up(world.sources("manifests")).descriptor.id
-    printed = CliRunner().invoke(app, ["points", "print", point[-6:], "manifests/shop/secret/login"])
+    printed = CliRunner().invoke(app, ["points", "show", point[-6:], "--object", "manifests/shop/secret/login"])
     assert "password: " in printed.stdout
     assert "c2VjcmV0" not in printed.output
     for name, code in (("manifests/shop", 2), ("manifests/shop/Secret/typo", 15), ("typo", 15)):
-        assert CliRunner().invoke(app, ["points", "print", "latest", name]).exit_code == code
+        assert CliRunner().invoke(app, ["points", "show", "latest", "--object", name]).exit_code == code

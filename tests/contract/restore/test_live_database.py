@@ -114,7 +114,7 @@ def test_data_that_cannot_be_saved_is_overwritten_only_on_request(
     pod: CommandPod, entry: SourceEntry, data: Path
 ) -> None:
     data.unlink()
-    assert "--accept-data-loss" in pod.restore(entry)[0]
+    assert "--allow-data-loss" in pod.restore(entry)[0]
     assert pod.restore(entry, accept_data_loss=True, losses=("the option was given for a missing source",))
     assert not data.exists()
     assert not pod.restore(entry, accept_data_loss=True)

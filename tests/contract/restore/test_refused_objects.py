@@ -78,7 +78,7 @@ def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
         work.run("objects")
     [(subject, reason, retry)] = work.unrestored
     assert (subject, reason) == ("Pooler shop/bad", "invalid")
-    assert retry.endswith("/bad --accept-data-loss")
+    assert retry.endswith("/bad --allow-data-loss")
 
 
 def test_status_that_a_live_controller_wrote_is_kept(site: ClusterSite) -> None:

@@ -146,9 +146,9 @@ def test_plan_that_would_be_refused_is_not_ready_at_both_ends(cli: RestoreCli) -
     output = cli.run("--to", "new-cluster", "--plan", expect=16).stdout
     before, steps, reasons = output.split("NOT READY: the restore would be refused")
     assert (before, "steps:" in steps) == ("", True)
-    for text in ("no backup of docfast/uploads", "add --accept-data-loss", "ssh.key: expected the key to log in"):
+    for text in ("no backup of docfast/uploads", "add --allow-data-loss", "ssh.key: expected the key to log in"):
         assert text in reasons
-    (refusal,) = cli.plan("--to", "new-cluster", "--accept-data-loss")["refusals"]
+    (refusal,) = cli.plan("--to", "new-cluster", "--allow-data-loss")["refusals"]
     assert "ssh.key" in refusal["message"]
     with interrupted_restore(cli, "new-cluster"):
         assert "continue it with --resume" in cli.run("--to", "new-cluster", "--plan", expect=16).stdout
@@ -163,7 +163,7 @@ def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     hint = cli.run("--to", "rebuilt", "--plan", expect=4).stderr
     example = hint[hint.rindex("  rebuilt: ") :].replace("FILE", str(key))
-    options = ("--to", "rebuilt", "--accept-data-loss", "--config")
+    options = ("--to", "rebuilt", "--allow-data-loss", "--config")
     assert cli.plan(*options, cli.with_target(example))["refusals"] == []
 
     bare, values = re.split(r",\n +", example)
@@ -195,7 +195,7 @@ def test_target_without_servers_gets_a_database_plan(cli: RestoreCli) -> None:
 def test_volume_without_backup_requires_accepting_data_loss(cli: RestoreCli) -> None:
     refused = cli.run("--to", "new-cluster", expect=16)
     assert "docfast/uploads" in refused.stderr
-    assert "--accept-data-loss" in refused.stderr
+    assert "--allow-data-loss" in refused.stderr
     assert not journal_paths("new-cluster")
 
 
@@ -207,9 +207,9 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: Restor
         "the option would accept this loss too"
     )
     assert "add vaults.databases again" in refused.stderr
-    cli.run("--config", reduced_config, "--into", str(tmp_path / "out"), command="extract", expect=4)
+    cli.run("--config", reduced_config, "--output", str(tmp_path / "out"), command="extract", expect=4)
     assert not (tmp_path / "out").exists()
-    plan = cli.plan("--config", reduced_config, "--to", "new-cluster", "--accept-data-loss")
+    plan = cli.plan("--config", reduced_config, "--to", "new-cluster", "--allow-data-loss")
     assert "datastore" in {entry["source"] for entry in plan["sources"]}
     assert any("database/postgres/main-db/docfast is missing" in warning for warning in plan["warnings"])
     with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
@@ -217,7 +217,7 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: Restor
 
 
 def test_failed_preflight_leaves_no_journal(cli: RestoreCli) -> None:
-    refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=4)
+    refused = cli.run("--to", "new-cluster", "--allow-data-loss", expect=4)
     assert "targets.new-cluster.ssh.key" in refused.stderr
     assert not journal_paths("new-cluster")
     cli.run("--to", "new-cluster", command="teardown", expect=16)
@@ -236,11 +236,11 @@ def interrupted_restore(cli: RestoreCli, target: str) -> Iterator[None]:
 def test_interrupted_restore_blocks_a_new_one(cli: RestoreCli) -> None:
     """A second set of servers would need the same names."""
     with interrupted_restore(cli, "new-cluster"):
-        refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=16)
+        refused = cli.run("--to", "new-cluster", "--allow-data-loss", expect=16)
         assert "was interrupted, and its resources still exist" in refused.stderr
         assert "--resume" in refused.stderr
         assert "drkit teardown" in refused.stderr
-        rehearsed = cli.run("--to", "new-cluster", "--mode", "manifests", command="rehearse start", expect=16)
+        rehearsed = cli.run("--to", "new-cluster", "--mode", "manifests", command="rehearse --keep", expect=16)
         assert "drkit teardown" in rehearsed.stderr, "only the latest restore can be resumed"
 
 

@@ -95,7 +95,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     ):
         with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
             work()
-        assert "drkit rehearse start" in refused.value.hint
+        assert "drkit rehearse --keep" in refused.value.hint
         assert "--switch-off" in refused.value.hint
     assert old_cluster.project_state(api) == before
 
@@ -228,7 +228,7 @@ def test_traffic_moves_although_a_site_has_no_data(
     machines.healthy = False
     with pytest.raises(RestoreFailed) as stopped:
         case.run("balancer")
-    assert "--resume --accept-data-loss" in stopped.value.hint
+    assert "--resume --allow-data-loss" in stopped.value.hint
     moved = case.with_options(accept_failures=True).run("balancer")
     case.results["balancer"] = moved.replace(addresses=("127.0.0.1",))
     with site(503) as blog:

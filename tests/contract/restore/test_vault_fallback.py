@@ -221,7 +221,7 @@ def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaul
     """All sources are written, and nothing is left of the failed attempts."""
     shutil.rmtree(state.cache_dir())
     damaged_site.first.fail_descriptors = True
-    written = damaged_site.run("extract", "--into", str(damaged_site.directory / "out"))
+    written = damaged_site.run("extract", "--output", str(damaged_site.directory / "out"))
     descriptor = f"the descriptor of {damaged_site.vaults.points().points[0].id}"
     assert set(fallback_sources(written["warnings"])) == {*SOURCES, descriptor}
     assert sorted(map(str, (damaged_site.directory / "out").iterdir())) == sorted(written["files"])
@@ -231,7 +231,7 @@ def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> N
     """The error is transient if one of its causes is."""
     damaged_site.first.error = VaultConnectionLost
     damaged_site.second.error = VerificationFailed
-    error = damaged_site.run("extract", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
+    error = damaged_site.run("extract", "--output", str(damaged_site.directory / "out"), expect=13)["error"]
     assert (error["message"], error["transient"]) == ("vault cluster failed\nvault offsite failed", True)
     assert not list((damaged_site.directory / "out").iterdir())
 
@@ -256,7 +256,7 @@ def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, option
 def test_from_vault_reports_sources_that_it_does_not_hold(empty_site: TwoVaultSite) -> None:
     """They are restored from their own vault, not left out."""
     empty_site.backup(Source("globals/shop", vaults=("cluster",), kind="globals"))
-    written = empty_site.run("extract", "--into", str(empty_site.directory / "out"), "--from-vault", "offsite")
+    written = empty_site.run("extract", "--output", str(empty_site.directory / "out"), "--from-vault", "offsite")
     assert written["warnings"] == ["not backed up to vault offsite, so read from other vaults: globals/shop"]
 
 

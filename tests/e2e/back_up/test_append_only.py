@@ -177,9 +177,9 @@ def test_accepted_loss_no_longer_stops_prune(append_only: AppendOnlySite) -> Non
     (archive,) = [name for name in append_only.archives(second) if "small-sources" in name]
     append_only.delete(archive)
     assert f"{archive} is missing" in append_only.assert_prune_refuses()
-    append_only.site.run("accept-loss", f"missing/{first}", "--confirm", "shop", expect=15)
-    append_only.site.run("accept-loss", f"missing/{second}", expect=2)
-    assert archive in append_only.site.run("accept-loss", f"missing/{second}", "--confirm", "shop").out
+    append_only.site.run("accept", f"missing/{first}", "--confirm", "shop", expect=15)
+    append_only.site.run("accept", f"missing/{second}", expect=2)
+    assert archive in append_only.site.run("accept", f"missing/{second}", "--confirm", "shop").out
     append_only.site.run("prune")
     (damaged,) = [point for point in append_only.site.points() if point["id"] == second]
     assert damaged["missing"] == ["database/shop", "globals/shop"]

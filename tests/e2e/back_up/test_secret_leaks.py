@@ -241,7 +241,7 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
     detector.run("restore", "--to", "spare", "--only", "database", "--plan", "--json")
     detector.run("restore", "--to", "spare", "--only", "database")
     detector.run("prune")
-    exported = detector.run("keys", "export", "--to", "b.age", "--printable", "b.html", "--json").json()
+    exported = detector.run("keys", "export", "--output", "b.age", "--printable", "b.html", "--json").json()
     assert "k3s-token" in {item["name"] for item in exported["items"]}
     detector.run("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity))
     detector.run("status", "--html", "status.html", expect=24)
@@ -249,7 +249,7 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
     detector.run("metrics", "--textfile", "drkit.prom")
     detector.run("notify", "--test")
     detector.run("schedule", "show", "--json")
-    detector.run("schedule", "unit")
+    detector.run("schedule", "install", "--print")
 
 
 def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, user: str) -> None:
@@ -264,7 +264,7 @@ def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, u
     owner.set_passphrase(owner.secrets["a wrong passphrase"])
     detector.run("backup", "databases", expect=12)
     detector.run("verify", "--json", expect=12)
-    detector.run("keys", "export", "--to", "c.age", expect=12)
+    detector.run("keys", "export", "--output", "c.age", expect=12)
     owner.set_passphrase(owner.secrets["the passphrase"])
     owner.receiver.status = 500
     owner.box.stop()

@@ -45,8 +45,8 @@ def test_missing_database_makes_the_point_incomplete(site: Site, small_database:
     point = site.points()[0]
     assert point["complete"] is False
     site.run("verify")
-    assert site.run("extract", "--into", "out", "--point", point["id"], expect=16).out == ""
-    result = site.run("extract", "--into", "out", "--point", point["id"], "--accept-data-loss")
+    assert site.run("extract", "--output", "out", "--point", point["id"], expect=16).out == ""
+    result = site.run("extract", "--output", "out", "--point", point["id"], "--allow-data-loss")
     assert "incomplete" in result.err
 
 

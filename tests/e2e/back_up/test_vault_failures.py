@@ -25,7 +25,7 @@ def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database
     site.write({"shop": small_database})
     site.run("backup")
     (site.path / "passphrase").write_text("not the right one\n")
-    for command in (["backup"], ["points"], ["verify"], ["extract", "--into", "out"]):
+    for command in (["backup"], ["points"], ["verify"], ["extract", "--output", "out"]):
         result = site.run(*command, expect=12)
         assert "not the right one" not in result.out + result.err
     site.run("check", expect=12)
@@ -42,10 +42,10 @@ def test_unknown_host_key_is_shown_and_can_be_accepted(
         ["ssh-keygen", "-lf", str(borg_server.directory / "host_key.pub")], capture_output=True, text=True, check=True
     ).stdout.split()[1]
     assert "unknown" in result.err
-    assert f"drkit check --accept-host-key {fingerprint}" in result.err
-    site.run("check", "--accept-host-key", "SHA256:" + "A" * 43, expect=10)
+    assert f"drkit check --trust-host-key {fingerprint}" in result.err
+    site.run("check", "--trust-host-key", "SHA256:" + "A" * 43, expect=10)
     assert not known_hosts.exists()
-    assert "no check failed" in site.run("check", "--accept-host-key", fingerprint).out
+    assert "no check failed" in site.run("check", "--trust-host-key", fingerprint).out
     site.run("backup")
 
 
@@ -60,7 +60,7 @@ def test_changed_host_key_is_refused_with_both_fingerprints(
     assert "offered now: SHA256:" in result.err
     assert "known_hosts: SHA256:" in result.err
     new = next(line.split()[2] for line in result.err.splitlines() if "offered now" in line)
-    site.run("check", "--accept-host-key", new)
+    site.run("check", "--trust-host-key", new)
     site.run("points")
 
 
@@ -225,7 +225,7 @@ def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small_dat
     result = site.run("verify", expect=13)
     assert "descriptor" in result.out
     site.run("points", "show", expect=13)
-    site.run("extract", "--into", "out", expect=13)
+    site.run("extract", "--output", "out", expect=13)
 
 
 def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, small_database: str) -> None:
@@ -263,7 +263,7 @@ def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     assert older["complete"] is True
     site.run("verify", expect=13)
     assert newest["id"] in site.run("restore", "--to", "spare", expect=16).err
-    plan = site.run("restore", "--to", "spare", "--plan", "--json", "--accept-data-loss").json()["plan"]
+    plan = site.run("restore", "--to", "spare", "--plan", "--json", "--allow-data-loss").json()["plan"]
     point_by_source = {entry["source"]: entry["point"] for entry in plan["sources"]}
     assert point_by_source["database/shop"] == older["id"]
     assert plan["warnings"]

@@ -64,7 +64,7 @@ def reader(tmp_path: Path) -> Reader:
 def database_owner(reader: Reader, postgres: LabPostgres, small_database: str) -> Reader:
     """Return a reader who has set up backups of one database."""
     reader.environment["DATABASE_URL"] = postgres.address(small_database)
-    reader.run("drkit init --database shop --to drkit.yaml --config-only")
+    reader.run("drkit init --database shop --config drkit.yaml --config-only")
     return reader
 
 

@@ -108,7 +108,7 @@ def fail_and_follow(site: Site, line: str) -> CommandResult:
         ("undo database/shop --point 2001", "POINT"),
         ("undo database/shop --at 2001-01-01", "POINT"),
         ("undo database/shop:orders", "restored 100 rows"),
-        ("extract --into out --only shop", "out/"),
+        ("extract --output out --only shop", "out/"),
         ("restore --plan --to spar", "restore to spare"),
         ("restore --plan --to spare --only shop", "restore to spare"),
         ("restore --to spare --at 2001-01-01", "POINT"),
@@ -217,7 +217,7 @@ def test_path_as_the_pod_sees_it(site: Site) -> None:
         (volume.root / "img/p3.jpg").write_text("a picture")
         volume.back_up()
 
-        fail_and_follow(site, f"extract --into out --only {NAME} --path /var/data/img/p3.jpg")
+        fail_and_follow(site, f"extract --output out --only {NAME} --path /var/data/img/p3.jpg")
         assert [file.read_text() for file in site.path.glob("out/**/p3.jpg")] == ["a picture"]
 
         (volume.root / "img/p3.jpg").unlink()

@@ -98,7 +98,7 @@ def test_wal_of_the_other_architecture_is_recovered(foreign_server: tuple[str, A
         source.execute(_SCHEMA)
         source.execute(_INSERT, [1, 500])
         site.run("backup")
-        archiver = site.start("schedule", "archive")
+        archiver = site.start("schedule", "run", "--only-wal")
         stack.callback(finish, archiver)
         stack.callback(archiver.kill)
         source.execute(_INSERT, [501, 2500])

@@ -43,7 +43,7 @@ class Owner:
     def export(self, *options: str, expect: int = 0) -> Path:
         """Export a bundle to a directory outside the site."""
         bundle = self.identity.parent / "bundle.age"
-        self.site.run("keys", "export", "--to", str(bundle), *options, expect=expect)
+        self.site.run("keys", "export", "--output", str(bundle), *options, expect=expect)
         return bundle
 
     def check(self, bundle: Path, expect: int = 0) -> str:
@@ -87,14 +87,14 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     shutil.rmtree(owner.site.path)
     owner.site.path.mkdir()
     owner.site.vault.symlink_to(mounted)
-    args = ("--bundle", str(bundle), "--identity", str(owner.identity), "--into", "escrow")
+    args = ("--bundle", str(bundle), "--identity", str(owner.identity), "--output", "escrow")
     blank.run("keys", "open", *args)
     directory = blank.path / "escrow"
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in directory.rglob("*") if path.is_file())
     config = ("--config", "escrow/drkit.yaml")
     assert len(blank.run("points", "list", "--json", *config).json()["points"]) == 1
-    blank.run("extract", "--into", "files", *config)
+    blank.run("extract", "--output", "files", *config)
     assert list((blank.path / "files").iterdir())
     assert blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
     blank.run("keys", "open", *args, expect=14)
@@ -169,7 +169,7 @@ def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) ->
     bundle = owner.export()
     (owner.site.path / "borg.key").unlink()
     assert "(keyfile-blake2)" in owner.check(bundle)
-    owner.site.run("keys", "open", "--bundle", str(bundle), "--identity", str(owner.identity), "--into", "escrow")
+    owner.site.run("keys", "open", "--bundle", str(bundle), "--identity", str(owner.identity), "--output", "escrow")
     assert owner.site.run("points", "--json", "--config", "escrow/drkit.yaml").json()["points"]
 
 
@@ -221,7 +221,7 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
     target = "targets: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
     owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
-    result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
+    result = owner.site.run("keys", "export", "--output", "b.age", expect=3)
     assert "NOT INCLUDED: targets.spare.token" in owner.check(owner.site.path / "b.age")
     assert "NOT INCLUDED: targets.spare.token" in result.out
     assert result.out.endswith("and export again\n")
@@ -236,7 +236,7 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
 
 def test_export_without_valid_recipients_writes_nothing(owner: Owner, small_database: str) -> None:
     owner.site.write({"shop": small_database})
-    result = owner.site.run("keys", "export", "--to", "b.age", expect=4)
+    result = owner.site.run("keys", "export", "--output", "b.age", expect=4)
     assert "escrow.recipients" in result.err
     assert not (owner.site.path / "b.age").exists()
     owner.site.write({"shop": small_database}, extra_yaml="escrow: {recipients: [nobody]}")
@@ -251,7 +251,7 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
     private = (owner.site.path / "signing.key").read_text().splitlines()[1]
     captured: list[str] = []
     for args in (
-        ("keys", "export", "--to", "b.age", "--printable", "p.html"),
+        ("keys", "export", "--output", "b.age", "--printable", "p.html"),
         ("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity)),
         ("keys", "rotate", "passphrase", "databases"),
     ):
@@ -385,7 +385,7 @@ def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small_da
     (owner.site.path / "passphrase").write_text("wrong\n")
     owner.site.run("keys", "rotate", "passphrase", "databases", expect=12)
     assert not (owner.site.path / "passphrase.next").exists()
-    assert "is it mounted?" in owner.site.run("keys", "export", "--to", "usb/b.age", expect=4).err
+    assert "is it mounted?" in owner.site.run("keys", "export", "--output", "usb/b.age", expect=4).err
     assert not (owner.site.path / "usb").exists()
 
 

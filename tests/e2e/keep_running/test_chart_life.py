@@ -368,7 +368,7 @@ def uninstall(world: World, machine: AdminMachine) -> None:
     machine.type(documented("cronjobs/README.md", "helm uninstall"))
     assert psql(world, _SLOTS) == "0"
     until(lambda: not pods(world), 60, 2)
-    assert "nothing to revert" in machine.type("drkit drill undo")
+    assert "nothing to revert" in machine.type("drkit drill revert")
     assert points <= set(list_points(machine))
 
 
@@ -427,7 +427,7 @@ def psql(world: World, query: str) -> str:
 
 
 def wal_lag(world: World) -> float:
-    report = json.loads(in_service(world, "drkit schedule archive --check --json || true"))
+    report = json.loads(in_service(world, "drkit schedule wal-lag --json || true"))
     return min((entry["lag_seconds"] for entry in report.get("continuous", ())), default=float("inf"))
 
 

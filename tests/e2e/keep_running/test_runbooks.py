@@ -133,7 +133,7 @@ def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(run
     key = pyrage.x25519.Identity.generate()
     (runbook_lab.directory / "escrow-key").write_text(f"{key}\n")
     runbook_lab.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
-    exported = finish(runbook_lab.shell("drkit keys export --to escrow.age"))
+    exported = finish(runbook_lab.shell("drkit keys export --output escrow.age"))
     assert exported.status in {0, 3}, exported
     assert "NOT INCLUDED: k3s-token" not in exported.out
     existing_ids = {point["id"] for point in finish(runbook_lab.shell("drkit points --json")).json()["points"]}

@@ -20,12 +20,12 @@ def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site
     newest = site.points()[0]
     page = site.run("runbook", "incomplete-point").out
     assert f"> The newest recovery point is {newest['id']}, started at " in page
-    assert f"--point {newest['id']} --accept-data-loss" in page
+    assert f"--point {newest['id']} --allow-data-loss" in page
     assert "--at <time> --plan" in site.run("runbook", "earlier-time").out
     site.vault.rename(site.path / "elsewhere")
     page = site.run("runbook", "incomplete-point").out
     assert "> The newest recovery point is not known" in page
-    assert '--point "$POINT" --accept-data-loss' in page
+    assert '--point "$POINT" --allow-data-loss' in page
 
 
 def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(

@@ -207,7 +207,7 @@ def test_unit_is_sandboxed_and_passes_systemd_analyze(site: Site, small_database
     site.path.mkdir()
     site.write({"a": small_database}, vault=NIGHTLY)
     unit = site.path.parent / "drkit.service"
-    unit.write_text(site.run("schedule", "unit").out)
+    unit.write_text(site.run("schedule", "install", "--print").out)
     result = subprocess.run(
         ["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, timeout=60, check=False
     )

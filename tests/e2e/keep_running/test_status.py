@@ -46,7 +46,7 @@ def _drain_messages(receiver: Sink) -> list[tuple[str, str]]:
 
 
 def _export_and_move(site: Site, *, expect: int = 0) -> None:
-    site.run("keys", "export", "--to", "b.age", expect=expect)
+    site.run("keys", "export", "--output", "b.age", expect=expect)
     (site.path / "b.age").rename(site.path / "moved.age")
 
 
@@ -134,7 +134,7 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_datab
     _export_and_move(site)
     site.run("keys", "check", "--bundle", "earlier.age", "--identity", "identity")
     assert "never opened" in str(reasons())
-    site.run("keys", "open", "--bundle", "moved.age", "--identity", "identity", "--into", "opened")
+    site.run("keys", "open", "--bundle", "moved.age", "--identity", "identity", "--output", "opened")
     assert site.run("status", "--json").json()["verdict"] == "safe"
     with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
         file = bundle.extractfile("keys/notify.urls.0")

@@ -193,7 +193,7 @@ def test_blank_machine_protects_the_new_cluster(
     machine.use_directory_node()
     shutil.copy(new_cluster[0].running.kubeconfig, "kubeconfig")
     drkit("backup")
-    drkit("keys", "export", "--to", "escrow.age")
+    drkit("keys", "export", "--output", "escrow.age")
     bundle = Path("escrow.age").absolute()
     identity = Path("escrow-key").absolute()
     Path("passphrase").unlink()
@@ -202,10 +202,10 @@ def test_blank_machine_protects_the_new_cluster(
         machine.finish_restore()
         options = ["--escrow", str(bundle)]
         if in_memory:
-            drkit("keys", "open", "--bundle", str(bundle), "--identity", str(identity), "--into", memory)
+            drkit("keys", "open", "--bundle", str(bundle), "--identity", str(identity), "--output", memory)
             options = ["--config", f"{memory}/drkit.yaml"]
             drkit("keys", "check", *options)
-            assert "in memory" in drkit("schedule", "unit", *options).stderr
+            assert "in memory" in drkit("schedule", "install", "--print", *options).stderr
         report = json.loads(drkit("restore", "--to", "new", "--json", *options).stdout)
         shutil.rmtree(memory)
         move, hand_back = (task["message"] for task in report["todo"])
@@ -242,7 +242,7 @@ def test_old_bundle_restores_the_newest_backup_of_the_new_cluster(
         {("targets", "hosts"): hosts, ("targets", "spare", "databases"): [{"name": "shop", "dsn": {"file": "spare"}}]},
     )
     old = json.loads(drkit("backup", "--json").stdout)["id"]
-    drkit("keys", "export", "--to", "escrow.age")
+    drkit("keys", "export", "--output", "escrow.age")
     escrow = ("--escrow", str(Path("escrow.age").absolute()))
     with TemporaryDirectory(dir="/var/tmp") as home, pytest.MonkeyPatch.context() as patch:
         second = Machine(machine.file, machine.host_key, patch)

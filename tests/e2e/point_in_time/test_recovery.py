@@ -94,10 +94,10 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     assert "shop: recovered to" in site.run("restore", "--to", "spare").err
     assert shop.restored() == ["last"]
     shutil.rmtree(site.path / "vault-wal")
-    site.run("schedule", "archive", "--check", expect=3)
+    site.run("schedule", "wal-lag", expect=3)
     site.run("restore", "--to", "spare", "--at", datetime.now(UTC).isoformat(), expect=15)
     assert "no archived WAL" in site.run("restore", "--to", "spare", expect=15).err
-    site.run("restore", "--to", "spare", "--accept-data-loss")
+    site.run("restore", "--to", "spare", "--allow-data-loss")
     assert shop.restored() == ["last"]
     site.run("backup", "--reopen")
     shop.write("open again")
@@ -122,15 +122,15 @@ def test_a_failed_recovery_is_resumed_with_the_dumps_only_on_request(shop: Shop)
     shop.site.run("backup")
     shutil.rmtree(shop.site.path / "vault-wal")
     shop.site.run("restore", "--to", "spare", "--at", (datetime.now(UTC) + timedelta(seconds=1)).isoformat(), expect=15)
-    assert "--accept-data-loss" in shop.site.run("restore", "--to", "spare", "--resume", expect=15).err
-    assert "data may be missing" in shop.site.run("restore", "--to", "spare", "--resume", "--accept-data-loss").err
+    assert "--allow-data-loss" in shop.site.run("restore", "--to", "spare", "--resume", expect=15).err
+    assert "data may be missing" in shop.site.run("restore", "--to", "spare", "--resume", "--allow-data-loss").err
     assert shop.restored() == ["in the dump"]
 
 
 @pytest.mark.hours
 def test_resuming_a_killed_recovery_accepts_only_a_loss_that_was_reported(shop: Shop) -> None:
     site = shop.site
-    resume = ("restore", "--to", "spare", "--resume", "--accept-data-loss")
+    resume = ("restore", "--to", "spare", "--resume", "--allow-data-loss")
     site.run("backup")
     restore = site.start("restore", "--to", "spare")
     until(lambda: any('"step":"recover-wal"' in file.read_text() for file in site.path.rglob("*.jsonl")), 120, 0.02)
@@ -148,7 +148,7 @@ def test_the_archiver_follows_a_changed_configuration_and_a_restore_does_not_for
     site.run("backup")
     attempt = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop").last_attempt
     before = attempt.read()
-    archiver = site.start("schedule", "archive")
+    archiver = site.start("schedule", "run", "--only-wal")
     try:
         until(lambda: attempt.read() != before, 120, 0.2)
         site.config.write_text(re.sub(r"shop(?=.*from-0)", "store", text))

@@ -160,7 +160,7 @@ def test_missing_extension_stops_the_restore_unless_the_loss_is_accepted(
 
     with pytest.raises(PreflightFailed, match="missing the extensions drkit_test") as stopped:
         harmless.restore(target.access())
-    assert "--accept-data-loss" in stopped.value.hint
+    assert "--allow-data-loss" in stopped.value.hint
 
     refused = harmless.restore(target.access(), accept_data_loss=True).refused
     assert_reported(refused, ["default of public.item.id", "extension drkit_test"])

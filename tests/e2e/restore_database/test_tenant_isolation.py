@@ -35,13 +35,13 @@ def test_broken_database_is_given_up(site: Site, database: Callable[..., str], s
     site.run("backup")
     site.run("restore", "--to", "spare", expect=1)
     assert count(site, spare["shop"]) == 100
-    out = site.run("restore", "--to", "spare", "--resume", "--accept-data-loss", expect=3).out
+    out = site.run("restore", "--to", "spare", "--resume", "--allow-data-loss", expect=3).out
     assert "NOT RESTORED: database/blog" in out
     assert "\N{REPLACEMENT CHARACTER}" not in out
 
 
 @pytest.mark.parametrize(
-    "option", ["--give-up=database/blog", pytest.param("--accept-data-loss", marks=pytest.mark.hours)]
+    "option", ["--give-up=database/blog", pytest.param("--allow-data-loss", marks=pytest.mark.hours)]
 )
 def test_running_load_is_given_up(site: Site, database: Callable[..., str], spare: dict[str, str], option: str) -> None:
     site.write({"blog": database(ROWS + TRAP.format("pg_sleep(600)")), "shop": database(ROWS)}, targets=spare)
@@ -62,7 +62,7 @@ def test_long_comment_fails_only_its_database(site: Site, database: Callable[...
     site.write({"blog": database(comment), "shop": database(ROWS)})
     site.run("backup", expect=3)
     site.environment["XDG_CACHE_HOME"] = str(site.path / "blank")
-    site.run("extract", "--only", "database/shop", "--into", "out")
+    site.run("extract", "--only", "database/shop", "--output", "out")
 
 
 def test_all_commands_name_an_emptied_table(site: Site, database: Callable[..., str], spare: dict[str, str]) -> None:
@@ -107,4 +107,4 @@ def test_oversized_source_fails_alone(site: Site, database: Callable[..., str]) 
     large = database("create table item as select repeat('x', 100000) from generate_series(1, 1000)")
     site.write({"blog": large, "shop": database(ROWS)}, extra_yaml="max_source_gb: 0.01")
     assert "database/blog: stopped after 0.01 GB" in site.run("backup", expect=3).err
-    site.run("extract", "--only", "database/shop", "--into", "out")
+    site.run("extract", "--only", "database/shop", "--output", "out")

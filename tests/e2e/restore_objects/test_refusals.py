@@ -17,7 +17,7 @@ def test_commands(site: Site, database: Callable[..., str], absent_database: Cal
     site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent_database()})
     site.run("backup")
     assert "PostgreSQL refused" in site.run("restore", "--to", "spare", "--strict", expect=1).err
-    partial = site.run("restore", "--to", "spare", "--resume", "--accept-data-loss", expect=3)
+    partial = site.run("restore", "--to", "spare", "--resume", "--allow-data-loss", expect=3)
     assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
     assert "rows of public.odd" in partial.out
     table = ("restore-table", "--only", "database/shop", "--table", "public.invoice")

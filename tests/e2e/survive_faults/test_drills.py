@@ -72,7 +72,7 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     for path in verdict["files"].values():
         assert Path(path).stat().st_size
     # The verdict is reproducible from the record.
-    report = runner.run_command("report", verdict["files"]["record"]).json()
+    report = runner.run_command("list", "--record", verdict["files"]["record"]).json()
     assert {key: report[key] for key in ("outcome", "reasons", "series")} == {
         key: verdict[key] for key in ("outcome", "reasons", "series")
     }
@@ -274,7 +274,7 @@ faults:
     child.kill()
     finish(child)
     runner.wait_until_healthy()
-    undone = runner.run_command("undo")
+    undone = runner.run_command("revert")
     assert undone.status == 0, undone.err
     assert undone.json()["failed"] == []
 

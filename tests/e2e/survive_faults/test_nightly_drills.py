@@ -66,7 +66,7 @@ class Owner:
         self.run("notify", "--test")
         self.run("backup")
         self.run("verify", "--deep")
-        self.run("keys", "export", "--to", "bundle.age")
+        self.run("keys", "export", "--output", "bundle.age")
         file("bundle.age").rename(file("moved.age"))
         self.run("keys", "check", "--bundle", "moved.age", "--identity", "identity")
 
@@ -98,7 +98,7 @@ def test_nights_pass_until_the_grace_period_is_doubled(owner: Owner) -> None:
         owner.protect(receiver.address)
     owner.run("status")
     owner.run(*NIGHTLY)
-    owner.run("drill", "accept")
+    owner.run("drill", "baseline")
 
     (verdict,) = owner.run(*NIGHTLY)["verdicts"]
     pages = [series for series in verdict["series"] if series["kind"] == "http"]
@@ -115,8 +115,8 @@ def test_nights_pass_until_the_grace_period_is_doubled(owner: Owner) -> None:
 
 
 def test_undo_returns_to_the_defaults(owner: Owner) -> None:
-    owner.run("harden", "--undo", "--confirm", owner.lab["name"])
+    owner.run("harden", "--revert", "--confirm", owner.lab["name"])
     arguments = ssh(owner.lab, "server-1", "ps -eww -o args").out
     assert ("kube-controller-manager" in arguments, "node-monitor-grace-period" in arguments) == (True, False)
     assert {pod["spec"]["nodeName"] for pod in list_objects(owner.lab, "pods", "cnpg-system")} == {"agent-1", "agent-2"}
-    assert owner.run("harden", "--undo", "--plan")["reverted"] == []
+    assert owner.run("harden", "--revert", "--plan")["reverted"] == []

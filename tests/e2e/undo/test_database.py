@@ -84,9 +84,9 @@ def test_only_an_undo_ends_the_alarm_about_lost_rows(shop: Site) -> None:
         query(shop, statement)
         shop.run("backup")
     shop.run(*UNDO, "--point", good["id"], "--as", "copy")
-    assert shop.run("accept-loss", "--json").json()["losses"]
+    assert shop.run("accept", "--json").json()["losses"]
     shop.run(*UNDO, "--point", good["id"])
-    assert not shop.run("accept-loss", "--json").json()["losses"]
+    assert not shop.run("accept", "--json").json()["losses"]
 
 
 @pytest.mark.hours

@@ -49,7 +49,7 @@ class DrillRunner:
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start ``drkit drill …``."""
-        config = [] if arguments[0] == "report" else ["--config", self.lab["config"]]
+        config = ["--config", self.lab["config"]]
         return subprocess.Popen(
             ["env", "--default-signal=INT", DRKIT, "drill", *arguments, *config, "--json"],
             env=self._user.env(),

@@ -26,7 +26,7 @@ def find_commands(command: Any, *words: str) -> dict[tuple[str, ...], Any]:
 
 
 COMMANDS = find_commands(typer.main.get_command(app))
-WITHOUT_CONFIG = ("lab ", "keys open", "drill report")
+WITHOUT_CONFIG = ("lab ", "keys open")
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
@@ -59,18 +59,24 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
         ("backup", "nonsense"),
         ("points", "show", "a", "b", "c"),
         ("restore",),
-        ("extract", "--to", "a", "--into", "b"),
+        ("extract", "--to", "a", "--output", "b"),
         ("restore", "--to", "a", "--point", "x", "--at", "2026-03-01"),
         ("restore", "--to", "a", "--resume", "--only", "database"),
-        ("rehearse", "start", "--to", "a", "--resume", "--for", "1h"),
-        ("rehearse", "start", "--to", "a", "--for", "59s"),
-        ("rehearse", "start", "--to", "a", "--for", "soon"),
-        ("extract", "--into", "a", "--for", "1h"),
+        ("rehearse", "--keep", "--to", "a", "--resume", "--for", "1h"),
+        ("rehearse", "--keep", "--to", "a", "--for", "59s"),
+        ("rehearse", "--keep", "--to", "a", "--for", "soon"),
+        ("extract", "--output", "a", "--for", "1h"),
         ("teardown", "--plan", "--to", "a"),
         ("teardown", "--resume", "--to", "a"),
-        ("rehearse", "stop"),
-        ("rehearse", "--for", "1h", "start", "--to", "a"),
-        ("extract", "--mode", "etcd", "--into", "a"),
+        ("rehearsals", "stop"),
+        ("rehearse", "--for", "1h", "--to", "a"),
+        ("rehearse", "--keep"),
+        ("rehearse", "--keep", "--to", "a", "--timeout", "1m"),
+        ("rehearse", "--k3s", "v1.35.0+k3s1", "--plan"),
+        ("accept", "replaced/cluster", "shrinkage"),
+        ("points", "show", "--files", "a", "--object", "b"),
+        ("points", "show", "--path", "a"),
+        ("extract", "--mode", "etcd", "--output", "a"),
         ("runbook", "nonsense"),
         ("verify", "a", "b"),
     ],
@@ -176,8 +182,8 @@ def test_wide_table_is_fitted_without_losing_text(first: str) -> None:
     assert ("\n".join(lines).count("some-word"), "\n".join(lines).count(first)) == (30, 1)
 
 
-def test_into_with_plan_extracts_nothing(tmp_path: Path) -> None:
-    result = CliRunner().invoke(app, ["extract", "--into", str(tmp_path / "out"), "--plan"])
+def test_output_with_plan_extracts_nothing(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["extract", "--output", str(tmp_path / "out"), "--plan"])
     assert result.exit_code == 2
     assert "No such option" in result.output
     assert not (tmp_path / "out").exists()

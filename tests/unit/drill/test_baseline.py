@@ -45,7 +45,7 @@ def night(seconds: float, policy: GoalPolicy = GoalPolicy.NEVER, settings: str =
 
 def test_nights_pass_until_the_outage_doubles() -> None:
     assert [night(seconds).exit_code for seconds in (49, 58)] == [0, 0]
-    assert render_verdict_summary(night(52))[-1].endswith("drkit drill accept")
+    assert render_verdict_summary(night(52))[-1].endswith("drkit drill baseline")
     assert night(50, GoalPolicy.WITHOUT_BASELINE).exit_code == 20
     accept_baseline("docfast", [], 5)
     assert [night(65, policy).exit_code for policy in GoalPolicy] == [20, 0, 0]

@@ -1,4 +1,4 @@
-"""``drkit drill report`` and ``run``: exit codes, report files, trends and usage errors."""
+"""``drkit drill list --last`` and ``run``: exit codes, report files, trends and usage errors."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def test_exit_code_and_reports_match_verdict(
 ) -> None:
     path = make().write(tmp_path / f"{RUN}.jsonl")
     damage(path)
-    code, output = _run_command("report", str(path))
+    code, output = _run_command("list", "--record", str(path))
     assert (code, output.startswith(message)) == (status, True), output
-    json_code, document = _run_command("report", str(path), "--json")
+    json_code, document = _run_command("list", "--record", str(path), "--json")
     parsed = json.loads(document)
     assert (json_code, parsed["exit_code"]) == (status, status)
     assert parsed == {**json.loads((tmp_path / f"{RUN}.verdict.json").read_text()), "files": parsed["files"]}
@@ -76,16 +76,16 @@ def test_exit_code_and_reports_match_verdict(
 def test_unwritable_report_is_a_usage_error(tmp_path: Path) -> None:
     path = _sample_drill().write(tmp_path / f"{RUN}.jsonl")
     (tmp_path / f"{RUN}.verdict.json").mkdir()
-    code, output = _run_command("report", str(path))
+    code, output = _run_command("list", "--record", str(path))
     assert (code, "cannot write the reports: Is a directory" in output) == (2, True), output
 
 
 def test_newest_record_is_reported_by_default() -> None:
-    code, output = _run_command("report")
+    code, output = _run_command("list", "--last")
     assert (code, "no drill was run on this machine" in output) == (2, True)
     _sample_drill().write(history.drills_dir() / "20261121T024500Z-worker-down.jsonl")
     _sample_drill(3.0).write(history.drills_dir() / f"{RUN}.jsonl")
-    assert _run_command("report")[0] == 20
+    assert _run_command("list", "--last")[0] == 20
 
 
 def _add_past_run(day: int, outage_seconds: float, cluster: str = "docfast", *, valid: bool = True) -> None:
@@ -99,11 +99,11 @@ def _add_past_run(day: int, outage_seconds: float, cluster: str = "docfast", *, 
             entries.append(entry)
     path.unlink(missing_ok=True)
     record_journal(path).extend(entries)
-    _run_command("report", str(path))
+    _run_command("list", "--record", str(path))
 
 
 def _trend(*args: str) -> dict[str, Any]:
-    code, output = _run_command("report", "--trend", "worker-down", "--json", *args)
+    code, output = _run_command("list", "worker-down", "--json", *args)
     assert code == 0, output
     trend: dict[str, Any] = json.loads(output)
     return trend
@@ -120,7 +120,7 @@ def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> N
     assert (line["median"], line["worst"], line["recent_runs"]) == (1.5, 3.0, 3)
     assert len(trend["unreadable"]) == 1
     assert "20261105T024500Z-worker-down" in trend["unreadable"][0]
-    code, output = _run_command("report", "--trend", "worker-down")
+    code, output = _run_command("list", "worker-down")
     assert (code, "4 runs: 2 passed, 1 exceeded, 1 invalid" in output) == (0, True)
     assert "skipped: 20261105T024500Z-worker-down" in output
 
@@ -133,12 +133,12 @@ def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
     line = next(line for line in trend["lines"] if line["probe"] == "page")
     assert (trend["cluster"], trend["other_clusters"], len(trend["runs"])) == ("docfast", ["docfast-lab"], 2)
     assert (line["worst"], line["recent_runs"]) == (1.5, 2)
-    assert "excluded: runs on docfast-lab" in _run_command("report", "--trend", "worker-down")[1]
+    assert "excluded: runs on docfast-lab" in _run_command("list", "worker-down")[1]
 
 
 @pytest.mark.parametrize(
     ("words", "message"),
-    [(("report", "x.jsonl", "--trend", "worker-down"), "expected either "), (("run",), "expected NAME… or --suite")],
+    [(("list", "--record", "x.jsonl", "worker-down"), "expected either "), (("run",), "expected NAME… or --suite")],
 )
 def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...], message: str) -> None:
     code, output = _run_command(*words)
@@ -151,8 +151,8 @@ def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...], m
         (("run", "worker-dwon"), 2, "there is no scenario worker-dwon"),
         (("run", "--suite", "nihgtly"), 2, "there is no suite nihgtly"),
         (("run", "worker-down", "--plan", "--force", "luck"), 2, "--force luck: luck is not a known check"),
-        (("undo", "--config", "none.yaml"), 4, "none.yaml"),
-        (("report", "--trend", "../worker-dwon"), 2, "no run of ../worker-dwon has a verdict on this machine"),
+        (("revert", "--config", "none.yaml"), 4, "none.yaml"),
+        (("list", "../worker-dwon"), 2, "no run of ../worker-dwon has a verdict on this machine"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )

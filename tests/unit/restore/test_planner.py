@@ -196,7 +196,7 @@ def test_partial_restore_needs_no_machines() -> None:
     assert databases(plan) == ["docfast"]
     plan = resolve_restore(backup, only=("manifests",), objects=("docfast/Deployment/web",))
     assert (plan.mode, plan.steps[1].describe()) == (PARTIAL, "apply docfast/Deployment/web")
-    with pytest.raises(UsageError, match="--into"):
+    with pytest.raises(UsageError, match="--output"):
         resolve_restore(backup, only=("server-files/k3s-mgr",))
     with pytest.raises(UsageError, match="restores a full cluster"):
         resolve_restore(backup, ETCD, only=(f"database/{MAIN}/docfast",))

@@ -310,7 +310,7 @@ def describe_skipped_files(old: OldNode, restored: Mapping[str, NodeFile]) -> li
     ]
     if not skipped:
         return []
-    return [f"not restored: {', '.join(sorted(skipped))} (drkit extract --only server-files --into DIR)"]
+    return [f"not restored: {', '.join(sorted(skipped))} (drkit extract --only server-files --output DIR)"]
 
 
 def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]) -> str:

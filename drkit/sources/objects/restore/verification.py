@@ -402,5 +402,5 @@ def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     if plan.request.is_rehearsal or plan.request.namespaces:
         return "fix the cause and repeat the restore"
     point = plan.point_of(MANIFESTS_SOURCE)
-    accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--accept-data-loss"]
+    accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--allow-data-loss"]
     return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector, *accept])

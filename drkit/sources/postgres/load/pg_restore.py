@@ -200,7 +200,7 @@ class StoredDump:
         except InvalidDump as error:
             _drain(reader.remainder())  # a wrong checksum would be the real cause
             raise RestoreFailed(
-                f"cannot read the dump: {error}", "extract it with drkit extract --into DIR, and run pg_restore on it"
+                f"cannot read the dump: {error}", "extract it with drkit extract --output DIR, and run pg_restore on it"
             ) from error
 
     def verify(self) -> None:

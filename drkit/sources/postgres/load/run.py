@@ -73,8 +73,8 @@ _UNRESTRICTED = (
     "any code of the database's owners ran with a superuser's privileges, because the server refused the login of a"
     " temporary role; check pg_hba.conf"
 )
-_HIDDEN_HINT = "-- the hidden values are in the dump: drkit extract --into DIR"
-_RELOAD_HINT = "extract the dump (drkit extract --into DIR), then load these rows: pg_restore --data-only --table"
+_HIDDEN_HINT = "-- the hidden values are in the dump: drkit extract --output DIR"
+_RELOAD_HINT = "extract the dump (drkit extract --output DIR), then load these rows: pg_restore --data-only --table"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,7 +25,7 @@ from drkit.steps.base import RestoreContext, RestorePlan, Step, StepCall
 from drkit.steps.request import RestoreMode
 from drkit.target.admin_api import admin_api
 
-_CREATE_HINT: Final = "create the Cluster empty (for its manifest: drkit extract --only manifests --into DIR)"
+_CREATE_HINT: Final = "create the Cluster empty (for its manifest: drkit extract --only manifests --output DIR)"
 _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextensions.k8s.io/clusters.postgresql.cnpg.io"
 
 

@@ -98,7 +98,7 @@ def _require_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) 
     if names := ", ".join(sorted(archived - decided)):
         raise PreflightFailed(
             f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
-            "add continuous: true to its entry under databases; or restore the dump: --accept-data-loss",
+            "add continuous: true to its entry under databases; or restore the dump: --allow-data-loss",
         )
 
 

@@ -85,7 +85,7 @@ def require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *
         return
 
     reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
-    hint = "to restore everything else, add --accept-data-loss when you continue"
+    hint = "to restore everything else, add --allow-data-loss when you continue"
     if any(item.needs_privileges for item in refused):
         hint = f"use a dsn of a superuser; or, {hint}"
 

@@ -78,7 +78,7 @@ class RecoverFromWal(RecoveryStep):
         except DrkitError as error:
             if context.restore_id:
                 again = "again " if context.request.accept_data_loss else ""
-                error.hint += f"\ngive --accept-data-loss {again}with --resume; choose another state without --resume"
+                error.hint += f"\ngive --allow-data-loss {again}with --resume; choose another state without --resume"
             raise
         for warning in recovery.warnings:
             call.warn(warning)

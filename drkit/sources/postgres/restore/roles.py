@@ -109,7 +109,7 @@ def _describe_differences(session: SqlSession, script: str, only: set[str] | Non
     session.execute("rollback")
     return [
         f"the existing role {role} is left as it is, but differs from the backup: "
-        f"{', '.join(name for _, name, _ in facts)}; its statements are in the globals: drkit extract --into DIR"
+        f"{', '.join(name for _, name, _ in facts)}; its statements are in the globals: drkit extract --output DIR"
         for role, facts in groupby(changed, itemgetter(0))
     ]
 

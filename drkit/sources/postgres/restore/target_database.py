@@ -174,7 +174,7 @@ def _require_settings(session: SqlSession, server: DatabaseServer, database: Tar
     if denied := target_fit.list_denied_settings(session, server.database, properties):
         raise PreflightFailed(
             f"{server.display_name}: {_current_user(session)} may not restore the settings {', '.join(denied)}",
-            "use a dsn of a superuser; or add --accept-data-loss, and have a superuser set them afterwards",
+            "use a dsn of a superuser; or add --allow-data-loss, and have a superuser set them afterwards",
         )
 
 
@@ -193,7 +193,7 @@ def _check_prepared_database(session: SqlSession, server: DatabaseServer, databa
         _require_locales(session, server, database)
         raise PreflightFailed(
             f"{server.display_name} has {', '.join(conflicts)}, and {_current_user(session)} cannot recreate it",
-            f"{_preparation_hint(session, server, database)}\nto load it as it is, add --accept-data-loss",
+            f"{_preparation_hint(session, server, database)}\nto load it as it is, add --allow-data-loss",
         )
 
     if denied := target_fit.list_denied_here(session, database.details):
@@ -204,7 +204,7 @@ def _check_prepared_database(session: SqlSession, server: DatabaseServer, databa
 def _extensions_denied(session: SqlSession, server: DatabaseServer, names: list[str], hint: str) -> PreflightFailed:
     return PreflightFailed(
         f"{server.display_name}: {_current_user(session)} may not create the extensions {', '.join(names)}",
-        f"use a dsn of a superuser, or {hint}\nto restore only what does not need them, add --accept-data-loss",
+        f"use a dsn of a superuser, or {hint}\nto restore only what does not need them, add --allow-data-loss",
     )
 
 
@@ -246,7 +246,7 @@ def _require_locales(session: SqlSession, server: DatabaseServer, database: Targ
         raise PreflightFailed(
             f"{server.display_name} is missing the locale {', '.join(missing)}, so text would sort differently",
             "install it (Debian: dpkg-reconfigure locales) and restart the server, or use the original's image;"
-            " to restore with another locale, add --accept-data-loss",
+            " to restore with another locale, add --allow-data-loss",
         )
 
 
@@ -289,7 +289,7 @@ def _require_extensions(session: SqlSession, server: DatabaseServer, database: T
     if missing := extensions.list_missing(session, database.details, database.details.versions.extensions):
         raise PreflightFailed(
             f"{server.display_name} is missing the extensions {', '.join(missing)}",
-            "install their packages on that server; or restore what does not need them with --accept-data-loss",
+            "install their packages on that server; or restore what does not need them with --allow-data-loss",
         )
 
 

@@ -63,7 +63,7 @@ class HistoryChange:
 
     @property
     def hint(self) -> str:
-        return f"if the change was intended: drkit accept-loss history/{self.stream}"
+        return f"if the change was intended: drkit accept history/{self.stream}"
 
 
 @dataclass(frozen=True)
@@ -199,11 +199,11 @@ def choose_recovery(
 
 def refuse_fallback(source: str, error: DrkitError, dump: DumpChoice | None) -> DrkitError:
     """Return the loss for a recovery that is impossible or has failed."""
-    alternative = "to continue without its WAL, add --accept-data-loss"
+    alternative = "to continue without its WAL, add --allow-data-loss"
     if dump:
         alternative = (
             f"to restore its dump of {format_timestamp(dump.time)} and lose all later writes,"
-            f" add --accept-data-loss or use --point {dump.point}"
+            f" add --allow-data-loss or use --point {dump.point}"
         )
     hint = "\n".join(filter(None, (error.hint, alternative)))
     return type(error)(f"cannot recover {source} from its WAL: {error.message}", hint)
@@ -240,9 +240,9 @@ def _refuse_changes(history: SourceHistory, reached: datetime | None, dump: Dump
     for change in changes:
         for window in windows_for(history.windows, change.ended)[:1]:
             end = _last_state(history, min(window.end, change.ended))
-            option = _at(end) + (" --accept-data-loss" if changes[0].ended < end else "")
+            option = _at(end) + (" --allow-data-loss" if changes[0].ended < end else "")
             choices.append(f"for the last state before {change.reason}: {option}")
-    choices.append(f"for the later server's state of {format_timestamp(reached)}, add --accept-data-loss")
+    choices.append(f"for the later server's state of {format_timestamp(reached)}, add --allow-data-loss")
     reasons = "; ".join(change.message for change in changes)
     yield PreflightFailed(f"the history of {history.source} has changed: {reasons}", "\n".join((*choices, *hints)))
 
@@ -263,9 +263,9 @@ def _refuse_shortfall(
     if reached:
         state = f"its dump of {format_timestamp(reached)}" if dump else "the last state before that"
         option = f"--point {dump.point}" if dump else _at(_last_state(history, reached))
-        choices.append(f"for {state}: {option}, or add --accept-data-loss")
+        choices.append(f"for {state}: {option}, or add --allow-data-loss")
     else:
-        choices.append("to continue without its WAL, add --accept-data-loss")
+        choices.append("to continue without its WAL, add --allow-data-loss")
     if following and not any(change.ended < following for change in history.changes):
         choices.append(f"for the first state after that: {_at(following)}")
     elif not following:
@@ -349,7 +349,7 @@ def refuse_absence(source: str, time: datetime, existed: datetime | None, dump: 
             source, NoSuchPoint(f"the database did not exist at {format_timestamp(time)}", hint), dump
         )
     message = f"{source} was dropped: the database no longer existed at {format_timestamp(time)}"
-    return DatabaseDropped(message, f"for its last state: {_at(existed)}, or add --accept-data-loss", existed)
+    return DatabaseDropped(message, f"for its last state: {_at(existed)}, or add --allow-data-loss", existed)
 
 
 def recoverable_periods(windows: Iterable[RecoveryWindow]) -> list[tuple[datetime, datetime]]:

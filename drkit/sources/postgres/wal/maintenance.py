@@ -149,7 +149,7 @@ def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> d
     if damage := listing.damage:
         raise VerificationFailed(
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
-            f"drkit runbook archives-missing; if you know the cause: drkit accept-loss missing/{WAL}",
+            f"drkit runbook archives-missing; if you know the cause: drkit accept missing/{WAL}",
         )
     cutoff = now - timedelta(days=archive.days)
     # Until the user has decided, the history before a change may be the only good one.

@@ -63,7 +63,8 @@ class Staging:
             raise TaskFailed(
                 "SourceFailed",
                 f"unpacked files differ from the backup: {format_names(extraction.inexact)}; nothing was changed",
-                "check that the volume can store their owners, times and attributes, or use: drkit extract --into DIR",
+                "check that the volume can store their owners, times and attributes, "
+                "or use: drkit extract --output DIR",
             )
         return extraction
 

@@ -1,4 +1,4 @@
-"""End-to-end failure detection without a cluster: a real prober, real servers and ``drkit drill report``."""
+"""End-to-end failure detection without a cluster: a real prober, real servers and ``drkit drill list --record``."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ class ManualDrill:
         self._recorder.write(SteadyStateCheck(self._recorder.at(), record.AFTER, healthy=True))
 
     def end(self) -> tuple[int, dict[str, Any]]:
-        """End the record, and return the exit code and verdict of ``drkit drill report``."""
+        """End the record, and return the exit code and verdict of ``drkit drill list --record``."""
         self._recorder.write(EndEntry(self._recorder.at(), record.DONE))
-        result = CliRunner().invoke(app, ["drill", "report", str(self._recorder.path), "--json"])
+        result = CliRunner().invoke(app, ["drill", "list", "--record", str(self._recorder.path), "--json"])
         return result.exit_code, json.loads(result.stdout)
 
 

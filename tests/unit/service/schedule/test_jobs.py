@@ -104,9 +104,9 @@ def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
     target = "targets: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
     template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
     jobs = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
-    command = "rehearse start --to scratch --mode manifests --for 7200s"
+    command = "rehearse --keep --to scratch --mode manifests --for 7200s"
     assert jobs["rehearsal"].arguments[:8] == tuple(command.split())
-    assert "--accept-data-loss" not in jobs["rehearsal"].arguments
+    assert "--allow-data-loss" not in jobs["rehearsal"].arguments
     assert jobs["rehearsal"].uses == BOTH_VAULTS
     assert "reap" in jobs
     with pytest.raises(ConfigurationError, match="etcd is rehearsed only without `to`"):
@@ -145,7 +145,7 @@ def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: s
     assert ("reap" in jobs) is is_reaped
     if is_reaped:
         assert jobs["reap"].arguments == (
-            "rehearse",
+            "rehearsals",
             "stop",
             "--expired",
             "--config",

@@ -192,7 +192,7 @@ def test_incomplete_point_must_be_accepted_explicitly() -> None:
     incomplete = point(NOON, [source(A), failed(B)])
     with pytest.raises(PreflightFailed, match=f"{B} failed") as refused:
         select_point(incomplete, accept_data_loss=False)
-    assert "--accept-data-loss" in refused.value.hint
+    assert "--allow-data-loss" in refused.value.hint
     chosen = select_point(incomplete, accept_data_loss=True)
     assert [choice.source.name for choice in chosen.chosen] == [A]
     assert len(chosen.warnings) == 1

@@ -1,4 +1,4 @@
-"""``drkit drill undo`` reverts leftover faults and reports those that it cannot revert."""
+"""``drkit drill revert`` reverts leftover faults and reports those that it cannot revert."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def config(tmp_path: Path, kube: MemoryApi) -> Path:
 
 
 def run_undo(config: Path, *args: str) -> tuple[int, str]:
-    """Run ``drkit drill undo`` and return its exit code and stdout."""
-    result = CliRunner().invoke(app, ["drill", "undo", "--config", str(config), *args])
+    """Run ``drkit drill revert`` and return its exit code and stdout."""
+    result = CliRunner().invoke(app, ["drill", "revert", "--config", str(config), *args])
     assert result.exit_code in {0, 3}, result.output
     return result.exit_code, result.stdout
 
@@ -91,7 +91,7 @@ def test_faults_of_running_drill_are_not_reverted(
     monkeypatch.setattr(transport, "_FIRST_RETRY_SECONDS", 0.001)
     kubeconfig(config.parent, "http://127.0.0.1:1")
     with lock_drills(CLUSTER, "drill control-plane-down"):
-        for args in (("undo",), ("run", "worker-down")):
+        for args in (("revert",), ("run", "worker-down")):
             result = CliRunner().invoke(app, ["drill", *args, "--config", str(config), "--json"])
             assert result.exit_code == ClusterBusy.exit_code, result.output
             assert "drill control-plane-down" in json.loads(result.stdout)["error"]["message"]
