@@ -23,7 +23,7 @@ from drkit.config.loader import load_config
 from drkit.config.model import Config
 from drkit.config.patch_section import ObjectPatch
 from drkit.config.sections import LIVE_TARGET, CnpgDatabase, Server, Target
-from drkit.sources.kinds import find_kind
+from drkit.sources.postgres.kind import parse_cnpg_source
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog, read_catalog
 from drkit.vault.points.model import Point, regular_points
@@ -302,7 +302,7 @@ def _names_from_patches(config: Config) -> Iterator[tuple[str, str]]:
 def _names_from_point(point: Point, cluster: str) -> Iterator[tuple[str, str]]:
     """Yield the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
     for source in point.stored_sources:
-        located = find_kind(source.kind).locate_database(source.name)
+        located = parse_cnpg_source(source.name)
         if located and cluster in {"", str(located[0])}:
             (namespace, name), database = located
             yield "PostgreSQL's namespace", namespace

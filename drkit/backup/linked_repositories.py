@@ -16,7 +16,7 @@ from drkit.common.progress import Reporter
 from drkit.common.state_files import StateFile
 from drkit.common.text_format import first_lines
 from drkit.common.values import Timestamp
-from drkit.interfaces.source_kind import RepositoryShare
+from drkit.interfaces.linked_source import RepositoryShare
 from drkit.vault.base import Vault
 from drkit.vault.local_state import acquire_vault_lock, record_path
 from drkit.vault.points import archive_names

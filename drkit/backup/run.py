@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
 from drkit.backup.create_point import BackupOutcome, create_point
@@ -21,7 +21,14 @@ from drkit.config.sections import CLUSTER, DATABASES
 from drkit.interfaces.continuous_archive import StreamBackup
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall, start_discovery
-from drkit.sources.kinds import KINDS, continuous_archives, discover_sources, kind_of
+from drkit.sources.kinds import (
+    allow_writes,
+    continuous_archives,
+    discover_sources,
+    find_uncovered,
+    kind_of,
+    stop_writes,
+)
 from drkit.vault.local_state import recorded_sizes
 from drkit.vault.points.descriptor import UncoveredVolume
 from drkit.vault.site import Site
@@ -108,20 +115,14 @@ def _back_up_streams(site: Site, request: BackupRequest, reporter: Reporter) -> 
 def reopen_sources(config: Config) -> list[str]:
     """Make the sources writable after a final backup, and return the names of those that were read-only."""
     sources = discover_sources(start_discovery(config))
-    return [name for kind in KINDS.values() for name in kind.reopen(_of_kind(sources, kind.name))]
+    return allow_writes(sources)
 
 
 @contextmanager
 def _read_only(sources: Sequence[Source], reporter: Reporter) -> Iterator[None]:
-    with ExitStack() as stack:
-        for kind in KINDS.values():
-            stack.enter_context(kind.read_only(_of_kind(sources, kind.name)))
+    with stop_writes(sources):
         yield
     reporter.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
-
-
-def _of_kind(sources: Sequence[Source], kind: str) -> list[Source]:
-    return [source for source in sources if source.kind == kind]
 
 
 def _select_scope(config: Config, available: Sequence[Source], scope: str) -> list[Source]:
@@ -150,9 +151,8 @@ def _find_uncovered(
     discovery: DiscoveryCall, sources: Sequence[Source], scope: str
 ) -> tuple[list[UncoveredVolume], list[str]]:
     """Return the volumes that no source backs up, or else a warning."""
-    uncovered = (volume for kind in KINDS.values() for volume in kind.find_uncovered(discovery, sources))
     try:
-        return run_isolated(Watchdog(discovery.config.stall_timeout), lambda: list(uncovered)), []
+        return run_isolated(Watchdog(discovery.config.stall_timeout), lambda: find_uncovered(discovery, sources)), []
     except SourceFailed as error:
         # A namespaced account cannot list volumes. The cluster's backup reports them anyway.
         return [], [] if scope == DATABASES else [f"cannot determine which volumes are not backed up: {error.message}"]

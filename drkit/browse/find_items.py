@@ -16,8 +16,8 @@ from drkit.common.errors import DrkitError, UsageError
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
-from drkit.interfaces.source_kind import ItemState
-from drkit.sources.kinds import expected_sources, kind_of
+from drkit.interfaces.browsable_source import ItemState
+from drkit.sources.kinds import expected_sources, list_items, reads_to_list
 from drkit.sources.selectors import known_sources, resolve_selector
 from drkit.vault.points.model import Point
 from drkit.vault.points.selection import SelectedSource, is_removed
@@ -152,7 +152,7 @@ class _Search:
     def _should_read(self, backups: Sequence[SelectedSource]) -> bool:
         source = backups[0].source
         size = sum({backup.source.sha256: backup.source.size for backup in backups}.values())
-        if not kind_of(source).reads_to_list or size <= _MAX_UNASKED_BYTES:
+        if not reads_to_list(source) or size <= _MAX_UNASKED_BYTES:
             return True
         if self._matches(source.name):
             return False
@@ -164,8 +164,7 @@ class _Search:
         return False
 
     def _read(self, backup: SelectedSource) -> Mapping[str, ItemState]:
-        kind = kind_of(backup.source)
         archive = (backup.source.name, backup.source.sha256)
-        if not (kind.reads_to_list and archive in self._last_read):
-            self._last_read = {archive: read_backup(self._site, backup, kind.list_items, self._reporter)}
+        if not (reads_to_list(backup.source) and archive in self._last_read):
+            self._last_read = {archive: read_backup(self._site, backup, list_items, self._reporter)}
         return self._last_read[archive]

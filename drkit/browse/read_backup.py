@@ -9,9 +9,10 @@ from typing import TypeVar
 from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
-from drkit.interfaces.source_kind import ListedFile
 from drkit.sources.kinds import find_kind
+from drkit.sources.objects.kind import Manifests
 from drkit.sources.selectors import known_sources, resolve_selector
+from drkit.sources.volumes.kind import ListedFile, Volumes
 from drkit.steps.request import parse_paths
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog, open_descriptor
@@ -47,7 +48,12 @@ def list_files(site: Site, point: str, source: str, path: str, reporter: Reporte
     backup = find_backup(catalog, point, selector.name)
     source = backup.source.name
     paths = parse_paths([f"{selector.item}/{path}"]) if selector.item else paths
-    files = read_backup(site, backup, partial(find_kind(source).list_files, paths=paths), reporter)
+
+    kind = find_kind(source)
+    if not isinstance(kind, Volumes):
+        raise UsageError(f"{source} has no list of files", "name a volume; drkit find NAMESPACE/ lists objects")
+
+    files = read_backup(site, backup, partial(kind.list_files, paths=paths), reporter)
     return FileList(point=backup.point.id, source=source, files=files)
 
 
@@ -58,6 +64,10 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
     kind = find_kind(selector.name)
     name = name if selector.item else selector.name
     backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
+    if not isinstance(kind, Manifests):
+        hint = f"extract it: drkit extract --only {backup.source.name} --into DIR"
+        raise UsageError(f"{name} cannot be printed", hint)
+
     text = read_backup(site, backup, partial(kind.format_item, name=name, public=public), reporter)
     return PrintedItem(point=backup.point.id, name=name, text=text)
 

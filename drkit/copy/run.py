@@ -29,7 +29,7 @@ from drkit.config.sections import WAL
 from drkit.escrow import bundle
 from drkit.escrow.export_bundle import read_exported_bundle
 from drkit.interfaces.continuous_archive import ArchivedPart
-from drkit.sources.kinds import continuous_archives, expected_sources_if_any, kind_of
+from drkit.sources.kinds import continuous_archives, expected_sources_if_any, linked_kind_of
 from drkit.vault.copies.index import PASSPHRASE_FILE, CopiedArchive, CopyIndex, Pieces, RepositoryFiles
 from drkit.vault.copies.stored import StoredCopy
 from drkit.vault.copies.upload import CopyUpload, abandon_upload, damaged_indexes, interrupted_subjects
@@ -336,7 +336,7 @@ class _PointContents:
                     repository[path] = self._upload.add_file(f"{name}/{path}", [content], compress=False)
 
                 add(PASSPHRASE_FILE, vault.linked(entry.linked.repository).passphrase.encode())
-                kind_of(entry).export_repository(vault, entry, add, task)
+                linked_kind_of(entry).export_repository(vault, entry, add, task)
                 listing = RepositoryFiles(files=repository).model_dump_json().encode()
                 self.linked[entry.linked.archive_id] = self._upload.add_file(f"{name}.files", [listing])
         self.sources.append(source)

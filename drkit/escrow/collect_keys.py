@@ -20,7 +20,7 @@ from drkit.config.references import KeyPath, SecretReference, find_secret_refere
 from drkit.config.sections import Secret, VaultConfig
 from drkit.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.interfaces.source_discovery import start_discovery
-from drkit.sources.kinds import kind_of
+from drkit.sources.k3s.kind import ServerFiles
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import catalog, signing
@@ -292,8 +292,15 @@ def token_from_backup(config: Config, vaults: Mapping[str, Vault]) -> str:
 
 
 def _find_token(copies: SourceCopies, vaults: Mapping[str, Vault]) -> str:
-    tokens = (kind_of(source).read_cluster_token(source, vaults) for source in copies.values())
-    return next(filter(None, tokens), "")
+    from drkit.sources.k3s.server_files import read_stored_token  # noqa: PLC0415 - only an export needs it
+
+    for source in copies.values():
+        if source.kind != ServerFiles.name:
+            continue
+        if token := read_stored_token(vaults[source.vault], source):
+            return token
+
+    return ""
 
 
 def _token_from_servers(config: Config) -> str:

@@ -7,16 +7,50 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import NamedTuple, NoReturn, Protocol
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol, runtime_checkable
 
+from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
+from drkit.config.model import Config
 from drkit.interfaces.finding_log import FindingLog
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.site import Site
+
+if TYPE_CHECKING:
+    from drkit.steps.base import RecoveryStep
+    from drkit.steps.request import RestoreRequest
+
+
+@runtime_checkable
+class ContinuousKind(Protocol):
+    """A ``SourceKind`` that can archive changes as they happen, and so recover a time between two backups."""
+
+    def continuous_archive(self, site: Site, reporter: Reporter) -> ContinuousArchive | None:
+        """Return the kind's archive, or None if no source is configured for continuous archiving."""
+        ...
+
+    def release(self, config: Config, reporter: Reporter, *, everything: bool) -> None:
+        """Remove what archiving keeps on the database servers, such as replication slots.
+
+        Args:
+            everything: whether to include the servers that are still configured for archiving.
+        """
+        ...
+
+    def recovery_steps(self, config: Config, request: RestoreRequest) -> Sequence[RecoveryStep]:
+        """Return the steps that recover a newer state than the recovery points have. They run before all others."""
+        ...
 
 
 class ContinuousStatus(Value):
-    """The periods to which a source can be recovered, and the seconds since the last one ended."""
+    """How far one source can be recovered.
+
+    Attributes:
+        periods: the first and the last time of each period within which it can be recovered.
+        lag_seconds: the time since the last period ended.
+        problem: what is wrong with its archiving; empty if nothing is.
+    """
 
     source: str
     periods: tuple[tuple[Timestamp, Timestamp], ...] = ()
@@ -26,7 +60,11 @@ class ContinuousStatus(Value):
 
 
 class ChangedHistory(NamedTuple):
-    """A server that does not continue its archived history. ``accept`` records in the vault that this was intended."""
+    """A database server that does not continue the history that was archived for it.
+
+    Attributes:
+        accept: records in the vault that the user intended the change.
+    """
 
     name: str
     message: str
@@ -64,9 +102,13 @@ class ContinuousArchive(Protocol):
         """Return the work of ``drkit schedule run --only-wal``. Each loop gets a thread, and an error ends them all."""
         ...
 
-    def status(self, now: datetime) -> Sequence[ContinuousStatus]: ...
+    def status(self, now: datetime) -> Sequence[ContinuousStatus]:
+        """Return how far each archived source can be recovered."""
+        ...
 
-    def verify(self, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None: ...
+    def verify(self, catalog: Catalog, findings: FindingLog, now: datetime, *, deep: bool) -> None:
+        """Check the archive, and add the results to ``findings``. ``deep`` stands for ``drkit verify --deep``."""
+        ...
 
     def parts(self) -> Sequence[ArchivedPart]:
         """Return the trusted archives, for a locked copy."""
@@ -84,11 +126,16 @@ class ContinuousArchive(Protocol):
         """Stop reporting this damage on this machine."""
         ...
 
-    def changed_histories(self) -> Sequence[ChangedHistory]: ...
+    def changed_histories(self) -> Sequence[ChangedHistory]:
+        """Return the database servers that do not continue their archived history."""
+        ...
 
 
 def archive_until(archives: Sequence[ContinuousArchive], condition: Callable[[], bool]) -> None:
-    """Run the loops of all archives until a condition holds, or raise the error of one. The caller ends the process."""
+    """Run the loops of all archives until a condition holds, which is tested every second.
+
+    If a loop fails, its error is raised here. The loops cannot be stopped, so the caller must end the process.
+    """
     failures: queue.Queue[BaseException] = queue.Queue()
 
     def run(loop: Callable[[], NoReturn]) -> None:
@@ -100,6 +147,7 @@ def archive_until(archives: Sequence[ContinuousArchive], condition: Callable[[],
     for archive in archives:
         for loop in archive.loops():
             threading.Thread(target=run, args=(loop,), daemon=True).start()
+
     while not condition():
         with suppress(queue.Empty):
             raise failures.get(timeout=1.0)

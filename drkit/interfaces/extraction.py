@@ -18,7 +18,7 @@ from drkit.vault.points.descriptor import SourceEntry
 
 @dataclass(frozen=True, kw_only=True)
 class ExtractCall:
-    """One source, and the file or directory to write it to."""
+    """The arguments of ``Restorer.extract``: one source, and the file or directory to write it to."""
 
     source: SourceEntry
     vaults: Mapping[str, Vault]
@@ -35,7 +35,7 @@ class ExtractCall:
         return self.vaults[self.source.vault]
 
     def write_archive(self) -> None:
-        """Write the source's archive as it is."""
+        """Write the content of the source's archive to the output file, without unpacking it."""
         partial = self.output.with_name(f".{self.output.name}.partial")
         try:
             handle = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
@@ -43,6 +43,7 @@ class ExtractCall:
                 stream_archive(self.vault, self.source, file.write, self.task)
                 file.flush()
                 os.fsync(file.fileno())
+
             partial.replace(self.output)
         finally:
             partial.unlink(missing_ok=True)
@@ -53,6 +54,7 @@ class ExtractCall:
         partial = self.output.with_name(f".{self.output.name}.partial")
         _remove_tree(partial)  # left over from a killed run
         partial.mkdir(mode=0o700)
+
         try:
             yield partial
             partial.rename(self.output)
@@ -69,4 +71,5 @@ def _remove_tree(directory: Path) -> None:
     """Remove a tree that may contain read-only directories."""
     for path, _, _ in os.walk(directory):
         Path(path).chmod(0o700)
+
     shutil.rmtree(directory, ignore_errors=True)

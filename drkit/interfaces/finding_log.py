@@ -17,17 +17,25 @@ class FindingLog:
 
     @property
     def problems(self) -> list[str]:
+        """The failures, each as ``SUBJECT: MESSAGE``."""
         return [f"{item.subject}: {item.message}" for item in self.items if item.is_failure]
 
     def add(self, subject: str, findings: Iterable[Finding]) -> None:
         """Record the findings about a subject. Without any, it is intact."""
-        intact = Finding(severity=Severity.OK, message="intact")
-        self.items += [finding.replace(subject=subject) for finding in [*findings] or [intact]]
+        results = list(findings)
+        if not results:
+            results = [Finding(severity=Severity.OK, message="intact")]
+
+        self.items += [finding.replace(subject=subject) for finding in results]
 
     def add_trial(self, subject: str, restore: Callable[[], Iterable[str]], stall_seconds: float) -> None:
         """Record the problems that a restore returns, or why it could not be tried: see ``try_restore``."""
+
+        def find_problems() -> list[Finding]:
+            return [Finding(message=text) for text in restore()]
+
         try:
-            self.add(subject, try_restore(lambda: (Finding(message=text) for text in restore()), stall_seconds))
+            self.add(subject, try_restore(find_problems, stall_seconds))
         except DAMAGE as error:
             self.add(subject, [Finding(message=error.message)])
 
@@ -43,4 +51,5 @@ class FindingLog:
             yield problems
         except DAMAGE as error:
             problems.append(error.message)
+
         self.add(subject, (Finding(message=problem) for problem in problems))

@@ -1,4 +1,8 @@
-"""A source that another machine stores in a repository of its own. The vault gets only a record of that archive."""
+"""Linked sources: those that another machine stores in a Borg repository of their own, as a node does with a volume.
+
+A backup first has each ``LinkedSource`` transfer itself. It then stores a ``TransferredSource`` in its place, whose
+content is only a small record that names the new archive. That record links the recovery point to the data.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +11,16 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from drkit.common.clock import Clock
 from drkit.common.errors import SourceFailed
 from drkit.common.progress import Task
 from drkit.common.streams import MemoryStream
+from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.interfaces.source import SourceStream
+from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.descriptor import LinkedArchive, SourceEntry
 
@@ -25,10 +31,12 @@ RECORD_FILE = "archive.txt"
 
 @dataclass(frozen=True, kw_only=True)
 class TransferCall:
-    """One copy of a source to store.
+    """The arguments of ``LinkedSource.transfer``, for one of the source's vaults.
 
     Attributes:
-        wait_for_turn: holds one of the transfers that may run on the named machine.
+        repository: the source's linked repository beside that vault.
+        wait_for_turn: takes the name of a machine, and waits until another transfer may run there. The turn lasts
+            until the context is left.
         create_repository: creates ``repository`` if it is missing.
     """
 
@@ -43,7 +51,13 @@ class TransferCall:
 
 @dataclass(frozen=True, kw_only=True)
 class Transfer:
-    """A stored copy: its size, the bytes that were new to the repository, and the document of its ``Details``."""
+    """The result of ``LinkedSource.transfer``.
+
+    Attributes:
+        size: the bytes in the source.
+        added: the bytes that were new to the repository.
+        details: the source's ``Details``, as a document.
+    """
 
     archive: LinkedArchive
     size: int
@@ -66,6 +80,7 @@ class LinkedSource(ABC):
         """
 
     def open(self) -> AbstractContextManager[SourceStream]:
+        """Fail, because a source whose transfer has ended would have been replaced by a ``TransferredSource``."""
         raise SourceFailed("its transfer is still running", "a later recovery point will have it")
 
 
@@ -93,3 +108,37 @@ class TransferredSource:
             started=self.started.replace(microsecond=0),
             ended=self.ended.replace(microsecond=0),
         )
+
+
+class RepositoryShare(NamedTuple):
+    """A part of the chunks in a linked repository, each of which has a fixed position between 0 and 1.
+
+    The range wraps around: ``start=0.9, share=0.2`` covers the positions from 0.9 to 1 and from 0 to 0.1.
+    """
+
+    start: float
+    share: float
+
+
+class ShareResult(Value):
+    """The bytes that were read of a linked repository, and the names of its missing or replaced archives."""
+
+    bytes: int = 0
+    missing: list[str] = []
+
+
+@runtime_checkable
+class LinkedKind(Protocol):
+    """A ``SourceKind`` whose sources are linked. Both methods raise ``VerificationFailed`` if they find damage."""
+
+    def read_share(
+        self, vault: Vault, entries: Sequence[SourceEntry], share: RepositoryShare, task: Task
+    ) -> ShareResult:
+        """Verify a share of one linked repository. ``entries`` are the backups that it should have, newest first."""
+        ...
+
+    def export_repository(
+        self, vault: Vault, entry: SourceEntry, write: Callable[[str, bytes], None], task: Task
+    ) -> None:
+        """Build a Borg repository that has only this backup, and call ``write`` with each file's path and content."""
+        ...

@@ -67,7 +67,7 @@ class Restorer:
         """Add steps to a restore into a running cluster. Every kind is asked, after the requested ones have planned."""
 
     def source_selector(self, selector: str) -> str:
-        """Return what selects the source, for a value of ``--only`` that may select items inside it."""
+        """Return the part of a value of ``--only`` that names the source, without the items that it selects inside."""
         return selector
 
     def has_paths(self, selector: str) -> bool:
@@ -79,11 +79,14 @@ class Restorer:
         return {}
 
     def node_of(self, source: SourceEntry) -> str:
-        """Return the node that a source is the backup of, if any. A server that is backed up is in production."""
+        """Return the name of the node that a source is the backup of, or an empty string.
+
+        A machine that is being backed up is in production.
+        """
         return ""
 
     def complete(self, entry: SourceEntry, choice: SelectedSource, backups: DescriptorReader) -> SourceEntry:
-        """Return a copy of a partial source, with what older recovery points can add to it."""
+        """Return the entry of a partial source, extended by what older recovery points can add to it."""
         return entry
 
     def read_topology(self, vaults: Mapping[str, Vault], source: SourceEntry) -> dict[str, Any]:

@@ -39,14 +39,19 @@ class Details(Value):
 
     @classmethod
     def public_part(cls, document: Mapping[str, Any]) -> dict[str, Any]:
-        """Return what ``shown`` allows of a document."""
+        """Return the fields of a document that may be shown outside the vault: the common ones, and ``shown``."""
         public: dict[str, Any] = {}
         for path in ("warnings", "unreadable", *cls.shown):
-            name, _, key = path.partition(".")
-            if name in document and not key:
-                public[name] = document[name]
-            elif key in (document.get(name) or ()):
-                public.setdefault(name, {})[key] = document[name][key]
+            field, _, key = path.partition(".")
+            if field not in document:
+                continue
+
+            value = document[field]
+            if not key:
+                public[field] = value
+            elif value and key in value:
+                public.setdefault(field, {})[key] = value[key]
+
         return public
 
 

@@ -9,18 +9,13 @@ from functools import partial
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.nodes.base import Node
 from drkit.common.errors import ConfigurationError, SourceFailed
-from drkit.common.retries import (
-    RESTART_SECONDS,
-    outage,
-    retry,
-    while_unreachable,
-)
+from drkit.common.retries import RESTART_SECONDS, outage, retry, while_unreachable
 from drkit.config.model import Config
 
 
 @dataclass(frozen=True)
 class DiscoveryCall:
-    """The configuration and the live cluster, if there is one."""
+    """The argument of ``SourceKind.discover``: the configuration, and connections to the cluster if there is one."""
 
     config: Config
     api: KubeClient | None = None
@@ -28,6 +23,7 @@ class DiscoveryCall:
     servers: tuple[Node, ...] = ()
     """The nodes of the control plane."""
     etcd_hosts: tuple[Node, ...] = ()
+    """The machines that run an external etcd. They may be nodes too."""
 
     def require_api(self, feature: str) -> KubeClient:
         """Return the API client, or raise a ``ConfigurationError`` that names the feature."""
@@ -35,6 +31,7 @@ class DiscoveryCall:
             raise ConfigurationError(
                 f"{feature} needs the cluster's API, but cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}"
             )
+
         return self.api
 
 
@@ -43,6 +40,7 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     cluster = config.cluster
     if not cluster.is_configured:
         return DiscoveryCall(config)
+
     from drkit.cluster.kube.connect import connect_cluster  # noqa: PLC0415 - slow to import
     from drkit.cluster.nodes import inventory  # noqa: PLC0415 - slow to import
 
@@ -54,7 +52,12 @@ def start_discovery(config: Config, *, wait_for_api: bool = False) -> DiscoveryC
     machines = inventory.cluster_machines(cluster, api)
     nodes = tuple(inventory.connect_machine(cluster, machine) for machine in machines)
     servers = tuple(node for node, machine in zip(nodes, machines, strict=True) if machine.is_server)
-    by_name = {node.name: node for node in nodes}
-    hosts = inventory.etcd_machines(cluster)
-    etcd_hosts = tuple(by_name.get(host.name) or inventory.connect_machine(cluster, host) for host in hosts)
-    return DiscoveryCall(config, api, nodes, servers, etcd_hosts)
+
+    # A machine that is both a node and a member of etcd gets only one connection.
+    nodes_by_name = {node.name: node for node in nodes}
+    etcd_hosts = tuple(
+        nodes_by_name.get(machine.name) or inventory.connect_machine(cluster, machine)
+        for machine in inventory.etcd_machines(cluster)
+    )
+
+    return DiscoveryCall(config, api=api, nodes=nodes, servers=servers, etcd_hosts=etcd_hosts)

@@ -21,34 +21,49 @@ _CHECK_HINT = "drkit check"
 
 
 def try_restore(restore: Callable[[], Iterable[Finding]], stall_seconds: float) -> list[Finding]:
-    """Return the findings of a restore, or only one that ``is_unrestored``. Raise damage, and the vault's errors."""
+    """Run a trial restore, and return its findings.
+
+    If the trial fails for a reason that says nothing about the backup, the result is one finding from ``not_restored``.
+
+    Raises:
+        DrkitError: the backup is damaged (one of ``DAMAGE``), or its vault cannot be read.
+    """
     try:
         findings = Watchdog(stall_seconds).run(lambda: list(restore()))
     except DrkitError as error:
         if error.unreadable or isinstance(error, _VAULT_ERRORS):
             raise
-        fault = _fault_of_this_machine(error.message) or (None if isinstance(error, DAMAGE) else error)
-        if fault is None:
+
+        local_fault = _fault_of_this_machine(error.message)
+        if local_fault is None and isinstance(error, DAMAGE):
             raise
+        return [not_restored(local_fault or error)]
     except (OSError, process.DeadlineExceeded) as error:
-        fault = _fault_of_this_machine(str(error)) or PreflightFailed(str(error))
+        reason = _fault_of_this_machine(str(error)) or PreflightFailed(str(error))
+        return [not_restored(reason)]
     except Exception as error:  # noqa: BLE001 - it must not cost the other sources; its text may quote their data
-        fault = PreflightFailed(f"unexpected {type(error).__name__}", "report this bug: drkit support-bundle")
-    else:
-        fault = next(filter(None, (_fault_of_this_machine(finding.message) for finding in findings)), None)
-        if fault is None:
-            return findings
-    return [not_restored(fault)]
+        bug = PreflightFailed(f"unexpected {type(error).__name__}", "report this bug: drkit support-bundle")
+        return [not_restored(bug)]
+
+    # A full disk can also show as a finding, such as a table that did not load.
+    for finding in findings:
+        if local_fault := _fault_of_this_machine(finding.message):
+            return [not_restored(local_fault)]
+
+    return findings
 
 
 def _fault_of_this_machine(message: str) -> DrkitError | None:
+    """Recognize a broken installation or a shortage of space in what the system or another program has reported."""
     if "error while loading shared libraries" in message:
         return PreflightFailed(message, "install that program again")
-    return PreflightFailed(message, ROOM_HINT) if find_shortage(message) else None
+    if find_shortage(message):
+        return PreflightFailed(message, ROOM_HINT)
+    return None
 
 
 def not_restored(reason: DrkitError) -> Finding:
-    """Return the finding for a source that was only read."""
+    """Return the finding for a source that was only read. It fails the command, except for ``CannotRestoreHere``."""
     code = 0 if isinstance(reason, CannotRestoreHere) else PreflightFailed.exit_code
     return Finding(severity=Severity.SKIPPED, message=reason.message, hint=reason.hint or _CHECK_HINT, exit_code=code)
 

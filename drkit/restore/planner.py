@@ -11,7 +11,7 @@ from drkit.config.sections import LiveTarget
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
 from drkit.restore.open_backups import Backups, other_vault_warnings
 from drkit.restore.step_order import order_steps
-from drkit.sources.kinds import KINDS, find_kind, kind_of
+from drkit.sources.kinds import KINDS, continuous_kinds, find_kind, kind_of
 from drkit.steps.base import RestorePlan, sort_steps
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
@@ -45,7 +45,7 @@ def recovery_plan(config: Config, request: RestoreRequest) -> RestorePlan:
 
 def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     """Put the steps in front that recover a newer state than the recovery points have."""
-    steps = [step for kind in KINDS.values() for step in kind.recovery_steps(config, plan.request)]
+    steps = [step for kind in continuous_kinds() for step in kind.recovery_steps(config, plan.request)]
     if steps and plan.choices:
         hint = "a continuously archived database loses the least with --at and a time just before the loss"
         plan = plan.replace(choices=(hint, *plan.choices))

@@ -43,7 +43,9 @@ from drkit.setup.discover import (
     match_project,
 )
 from drkit.setup.vault_keys import make_vault_keys, vault_login
-from drkit.sources.kinds import KINDS, discover_sources
+from drkit.sources.commands.suggest_dump import suggest_dump
+from drkit.sources.kinds import discover_sources, find_uncovered
+from drkit.sources.volumes.checks import offer_borg
 from drkit.vault.points.archive_names import slug
 
 Changes = dict[KeyPath, Any]
@@ -169,16 +171,14 @@ def add_sources(file: Path, ask: Ask) -> Iterator[str]:
             config.skips_volume(Ref(workload.namespace, name)) for name in workload.claims.values()
         ):
             continue
-        for suggestion in filter(None, (kind.suggest_dump(workload, names) for kind in KINDS.values())):
-            if ask(f"{workload.ref}: {suggestion.reason}. Back it up with a dump?"):
-                _append_sources(file, suggestion.settings)
-                names += [entry.source for entry in load_config(file).command_sources]
-                yield f"added: a dump of {workload.ref}"
+        suggestion = suggest_dump(workload, names)
+        if suggestion and ask(f"{workload.ref}: {suggestion.reason}. Back it up with a dump?"):
+            _append_sources(file, suggestion.settings)
+            names += [entry.source for entry in load_config(file).command_sources]
+            yield f"added: a dump of {workload.ref}"
     discovery = start_discovery(load_config(file))
     sources = discover_sources(discovery)
-    uncovered = {
-        Ref(item.namespace, item.claim) for kind in KINDS.values() for item in kind.find_uncovered(discovery, sources)
-    }
+    uncovered = {Ref(item.namespace, item.claim) for item in find_uncovered(discovery, sources)}
     claims = [str(claim.ref) for claim in ClaimView.read_all(api) if claim.ref in uncovered and claim.mode != "Block"]
     if claims and ask(f"Back up the files of {', '.join(claims)}?"):
         _append_sources(file, {"volumes": [{"claim": claim} for claim in claims]})
@@ -188,9 +188,8 @@ def add_sources(file: Path, ask: Ask) -> Iterator[str]:
 def install_programs(file: Path, ask: Ask) -> Iterator[str]:
     """Offer to install what the configured sources need on the nodes."""
     config = load_config(file)
-    if config.cluster.is_configured and (api := connect_cluster(config.cluster)):
-        for kind in KINDS.values():
-            yield from kind.install_programs(config, api, ask)
+    if config.volumes and config.cluster.is_configured and (api := connect_cluster(config.cluster)):
+        yield from offer_borg(config, api, ask)
 
 
 def add_target(file: Path, choices: SetupChoices) -> Iterator[str]:

@@ -21,6 +21,7 @@ from pydantic import field_serializer
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster import cnpg
+from drkit.cluster.cnpg import current_primary
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, fields, kubeconfig
 from drkit.cluster.kube.client import HttpApi
@@ -38,7 +39,6 @@ from drkit.common.redaction import register_secret
 from drkit.common.values import Ref, Value
 from drkit.config.sections import SshConfig
 from drkit.providers.hetzner import project
-from drkit.sources.kinds import KINDS
 
 T = TypeVar("T")
 
@@ -265,9 +265,12 @@ def _discover_postgres(kube: HttpApi, search: _Search) -> dict[Ref, tuple[str, .
 
 def _discover_databases(kube: HttpApi, cluster: Ref, search: _Search) -> tuple[str, ...]:
     """List a cluster's databases if its primary is available, without waiting for a failover."""
+    from drkit.sources.postgres.cnpg_databases import list_databases  # noqa: PLC0415 - slow to import
 
     def query() -> tuple[str, ...]:
-        return tuple(name for kind in KINDS.values() for name in kind.list_databases(kube, cluster))
+        if isinstance(current_primary(kube, cluster), str):  # the reason why there is no primary
+            return ()
+        return tuple(list_databases(kube, cluster))
 
     return search.attempt(f"databases of {cluster}", query, ())
 

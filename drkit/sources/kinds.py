@@ -1,19 +1,25 @@
-"""The registry of the kinds of source. Code outside ``sources/`` reaches a kind only through this module."""
+"""The registry of the kinds of source, and the questions that the engines ask about them.
+
+The engines reach a kind only through this module and ``selectors.py``, so their promises hold for every kind.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import SourceFailed, UsageError
 from drkit.common.isolated_work import run_isolated
 from drkit.common.progress import Reporter
 from drkit.common.watchdog import Watchdog
 from drkit.config.model import Config
 from drkit.config.sections import CLUSTER, DATABASES
-from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousStatus
+from drkit.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.interfaces.continuous_archive import ContinuousArchive, ContinuousKind, ContinuousStatus
+from drkit.interfaces.linked_source import LinkedKind
 from drkit.interfaces.source import Details, Source, UnavailableSource
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import SourceKind
@@ -23,7 +29,8 @@ from drkit.sources.k3s.kind import Datastore, EtcdHosts, ServerFiles, Topology
 from drkit.sources.objects.kind import Manifests
 from drkit.sources.postgres.kind import Databases, Globals
 from drkit.sources.volumes.kind import Volumes
-from drkit.vault.points.descriptor import Descriptor, SourceEntry
+from drkit.vault.base import Vault
+from drkit.vault.points.descriptor import Descriptor, SourceEntry, UncoveredVolume
 from drkit.vault.points.selection import ExpectedSources
 from drkit.vault.site import Site
 
@@ -42,7 +49,8 @@ KINDS: dict[str, SourceKind[Any]] = {
         Commands(),
     )
 }
-"""In the order in which they are backed up."""
+"""The kinds by name, in the order in which they are backed up."""
+
 _MAX_NAME_LENGTH = 400
 
 
@@ -54,8 +62,12 @@ class _UnknownKind(SourceKind[Details]):
 
 
 def find_kind(name: str) -> SourceKind[Any]:
-    """Return the kind for its own name, or for the name of one of its sources."""
-    return KINDS.get(name.partition("/")[0], _UnknownKind())
+    """Return the kind with this name (``database``), or the kind of the source with this name (``database/shop``).
+
+    An unknown name gives a kind that treats its sources as opaque files.
+    """
+    kind_name, _, _ = name.partition("/")
+    return KINDS.get(kind_name, _UnknownKind())
 
 
 def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
@@ -63,9 +75,7 @@ def kind_of(source: Source | SourceEntry) -> SourceKind[Any]:
     return find_kind(source.kind)
 
 
-def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
-    """Return the full names of the container images that these sources have."""
-    return frozenset(name for entry in entries for name in kind_of(entry).saved_images(entry))
+# Discovery and configuration
 
 
 def discover_sources(call: DiscoveryCall) -> list[Source]:
@@ -80,6 +90,7 @@ def discover_named(call: DiscoveryCall, names: Collection[str]) -> list[Source]:
 
 
 def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
+    """Ask one kind. If it fails or hangs, return a source that reports the error, so that the other kinds go on."""
     try:
         return run_isolated(Watchdog(call.config.stall_timeout), partial(kind.discover, call))
     except SourceFailed as error:
@@ -88,12 +99,13 @@ def _discover(kind: SourceKind[Any], call: DiscoveryCall) -> Sequence[Source]:
 
 
 def _with_valid_name(source: Source) -> Source:
-    name = source.name[:_MAX_NAME_LENGTH].encode(errors="backslashreplace").decode()
-    if name == source.name:
+    """Replace a source whose name cannot be stored with one that fails and says so."""
+    valid_name = source.name[:_MAX_NAME_LENGTH].encode(errors="backslashreplace").decode()
+    if valid_name == source.name:
         return source
-    return UnavailableSource(
-        name, SourceFailed("its name is too long, or is not valid UTF-8", "rename it"), source.vaults
-    )
+
+    error = SourceFailed("its name is too long, or is not valid UTF-8", "rename it")
+    return UnavailableSource(valid_name, error, source.vaults)
 
 
 def database_kinds() -> list[str]:
@@ -103,15 +115,15 @@ def database_kinds() -> list[str]:
 
 def expected_sources(config: Config) -> ExpectedSources:
     """Return the sources that the configuration defines."""
-    return ExpectedSources(
-        frozenset(name for kind in KINDS.values() for name in kind.configured_names(config)),
-        tuple(prefix for kind in KINDS.values() for prefix in kind.configured_servers(config)),
-    )
+    names = frozenset(name for kind in KINDS.values() for name in kind.configured_names(config))
+    return ExpectedSources(names=names, servers=tuple(Databases().configured_servers(config)))
 
 
 def expected_sources_if_any(config: Config) -> ExpectedSources | None:
     """Return the expected sources, or None if none are configured, as on a machine that only reads vaults."""
-    return expected_sources(config) if config.databases or config.cluster.is_configured else None
+    if config.databases or config.cluster.is_configured:
+        return expected_sources(config)
+    return None
 
 
 def backed_up_names(config: Config) -> frozenset[str]:
@@ -119,20 +131,58 @@ def backed_up_names(config: Config) -> frozenset[str]:
     expected = expected_sources_if_any(config)
     if expected is None:
         return frozenset()
-    servers = set(expected.servers) if config.vaults_for_group(DATABASES) else set()
-    return frozenset(
-        servers | {name for name in expected.names if "/" not in name and config.vaults_for_group(CLUSTER)}
-    )
+
+    names: set[str] = set()
+    if config.vaults_for_group(DATABASES):
+        names.update(expected.servers)
+    if config.vaults_for_group(CLUSTER):
+        # The sources of the cluster as a whole, such as "datastore", have no slash.
+        names.update(name for name in expected.names if "/" not in name)
+
+    return frozenset(names)
+
+
+# Linked, browsable and continuous kinds
+
+
+def linked_kind_of(entry: SourceEntry) -> LinkedKind:
+    """Return the kind of a source that has a linked archive.
+
+    Raises:
+        UsageError: this version of drkit knows no such linked kind.
+    """
+    kind = kind_of(entry)
+    if not isinstance(kind, LinkedKind):
+        raise UsageError(f"{entry.name} has no linked repository")
+    return kind
+
+
+def list_items(entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
+    """Return the items in a backup, as ``BrowsableKind.list_items`` does. Sources of other kinds have none."""
+    kind = kind_of(entry)
+    return kind.list_items(entry, vault) if isinstance(kind, BrowsableKind) else {}
+
+
+def reads_to_list(entry: SourceEntry) -> bool:
+    """Return whether ``list_items`` has to read the source's archive."""
+    kind = kind_of(entry)
+    return isinstance(kind, BrowsableKind) and kind.reads_to_list
+
+
+def continuous_kinds() -> list[ContinuousKind]:
+    """Return the kinds that can archive between backups, whether or not that is configured."""
+    return [kind for kind in KINDS.values() if isinstance(kind, ContinuousKind)]
 
 
 def continuous_archives(site: Site, reporter: Reporter) -> list[ContinuousArchive]:
-    """Return what the kinds archive between backups."""
-    return [archive for kind in KINDS.values() if (archive := kind.continuous_archive(site, reporter))]
+    """Return the continuous archives that are configured."""
+    archives = [kind.continuous_archive(site, reporter) for kind in continuous_kinds()]
+    return [archive for archive in archives if archive is not None]
 
 
 def release_unused(config: Config, reporter: Reporter) -> None:
     """Remove drkit's replication slots from the servers that are no longer archived. Errors become warnings."""
-    for kind in KINDS.values():
+    for kind in continuous_kinds():
         kind.release(config, reporter, everything=False)
 
 
@@ -142,8 +192,50 @@ def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousSt
     return tuple(status for archive in continuous_archives(site, reporter) for status in archive.status(now))
 
 
+# Questions that a single kind answers
+
+
+def stop_writes(sources: Sequence[Source]) -> AbstractContextManager[None]:
+    """Make the databases among the sources read-only, for ``backup --final``. They stay so if the block succeeds."""
+    return Databases().read_only(sources)
+
+
+def allow_writes(sources: Sequence[Source]) -> list[str]:
+    """Revert ``stop_writes``, and return the names of the sources that were read-only."""
+    return Databases().reopen(sources)
+
+
+def find_uncovered(call: DiscoveryCall, sources: Sequence[Source]) -> list[UncoveredVolume]:
+    """Return the volumes whose data none of the sources backs up, except those that the configuration skips.
+
+    Raises:
+        SourceFailed: the volumes cannot be listed.
+    """
+    return Volumes().find_uncovered(call, sources)
+
+
+def saved_images(entries: Iterable[SourceEntry]) -> frozenset[str]:
+    """Return the full names of the container images that a restore of these sources gives to the nodes."""
+    names: set[str] = set()
+    for entry in entries:
+        if entry.kind == Images.name:
+            names.update(Images.details.of(entry).saved)
+
+    return frozenset(names)
+
+
 def has_no_databases(config: Config, point: Descriptor) -> bool:
-    """Return whether none is configured, and a complete export of the cluster's objects shows none to discover."""
-    exports = (Manifests.details.of(entry) for entry in point.sources if entry.kind == Manifests.name and entry.ok)
-    clusters = (export.kinds.get("postgresql.cnpg.io/clusters") for export in exports if export.kinds)
-    return not config.databases and any(kind is None or not kind.listed for kind in clusters)
+    """Return whether no database is configured, and the point's complete export of objects shows none to discover."""
+    if config.databases:
+        return False
+
+    for entry in point.sources:
+        if entry.kind != Manifests.name or not entry.ok:
+            continue
+
+        exported_kinds = Manifests.details.of(entry).kinds
+        clusters = exported_kinds.get("postgresql.cnpg.io/clusters")
+        if exported_kinds and (clusters is None or not clusters.listed):
+            return True
+
+    return False

@@ -21,6 +21,7 @@ from drkit.common.errors import UsageError
 from drkit.config.model import Config
 from drkit.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
 from drkit.sources.kinds import KINDS, find_kind
+from drkit.sources.objects.kind import Manifests
 from drkit.vault.points.model import Point
 
 _NAMESPACE_PREFIX = "namespace/"
@@ -32,10 +33,11 @@ class ResolvedSelector:
     """What a selector means. The names have the forms of ``selection.matches_selector``, or name objects."""
 
     name: str
+    """A source, an object, or a prefix of sources."""
     item: str = ""
     """The file or table after the colon."""
     implied: tuple[str, ...] = ()
-    """For a namespace, the prefixes of its data."""
+    """What a namespace selects besides ``name``: the prefixes of its data, such as ``volumes/wiki/``."""
 
 
 def known_sources(points: Iterable[Point]) -> set[str]:
@@ -50,80 +52,136 @@ def resolve_selector(text: str, sources: Collection[str]) -> ResolvedSelector:
         UsageError: the selector is ambiguous.
     """
     kind, slash, path = text.partition("/")
-    if slash and kind == DATABASES:
+    if slash and kind == DATABASES:  # "databases/shop" is accepted for "database/shop"
         kind = kind.removesuffix("s")
-    if find_kind(kind).spans_namespaces:
+
+    # All objects are in one source, so the rest of the selector is looked up inside it later.
+    if kind == Manifests.name:
         return ResolvedSelector(name=text.removesuffix("/"))
-    if kind in {DATABASES, *KINDS, *(source.partition("/")[0] for source in sources)}:
-        name = f"{kind}/{path}" if path else kind
-        return (_resolve_in([kind], path, sources) if path else None) or ResolvedSelector(name=name)
-    return _resolve_namespaced(text.removeprefix(_NAMESPACE_PREFIX), sources)
+
+    stored_kinds = {source.partition("/")[0] for source in sources}
+    if kind not in {DATABASES, *KINDS, *stored_kinds}:
+        return _resolve_namespaced(text.removeprefix(_NAMESPACE_PREFIX), sources)
+
+    if not path:
+        return ResolvedSelector(name=kind)
+    return _resolve_in([kind], path, sources) or ResolvedSelector(name=f"{kind}/{path}")
 
 
 def resolve_archived(text: str, sources: Collection[str], config: Config) -> ResolvedSelector:
     """Resolve a selector that may also name a database which has no dump yet, but is in the archived WAL."""
     resolved = resolve_selector(text, sources)
-    is_known = any(source_matches(source, resolved.name.removesuffix("/")) for source in sources)
-    if is_known or not config.wal_databases or find_kind(resolved.name).traits.group != DATABASES:
+    has_backup = any(source_matches(source, resolved.name.removesuffix("/")) for source in sources)
+    is_database = find_kind(resolved.name).traits.group == DATABASES
+    if has_backup or not is_database or not config.wal_databases:
         return resolved
-    name = text.partition(":")[0]
-    possible = set(sources)
-    for entry in config.databases:
-        names = source_names(entry)
-        if isinstance(entry, CnpgDatabase) and entry.databases is None:
-            may_have = entry.continuous and "/" in name and not source_matches(names[0], name)
-            names = (f"{names[0]}/{name.rpartition('/')[2]}",) if may_have else ()
-        possible.update(names)
-    archived = resolve_selector(text, possible)
-    return archived if archived.name in possible else resolved
 
-
-def _resolve_namespaced(path: str, sources: Collection[str]) -> ResolvedSelector:
-    data = [source for source in sources if find_kind(source).is_namespaced(source)]
-    objects = next((name for name in KINDS if name in sources and KINDS[name].spans_namespaces), "")
-    namespace, _, rest = path.partition("/")
-    if rest and (found := _resolve_in(list(KINDS), path, data)):
-        return found
-    prefixes = [] if rest else [prefix for kind in KINDS if _below(prefix := f"{kind}/{namespace}/", data)]
-    names = [f"{objects}/{path.removesuffix('/')}", *prefixes] if objects else prefixes or [path]
-    return ResolvedSelector(name=names[0], implied=tuple(names[1:]))
-
-
-def _resolve_in(kinds: Sequence[str], path: str, sources: Collection[str]) -> ResolvedSelector | None:
-    """Try the longest name first, because both a name and an item may contain colons."""
-    for end in reversed([index for index, char in enumerate(f"{path}:") if char == ":"]):
-        head = path[:end]
-        item = path[end + 1 :]
-        meanings = [name for kind in kinds for name in _meanings(kind, head, sources, short=len(kinds) == 1)]
-        if item:  # of a volume and a dump with the same name, only one has files
-            meanings = [name for name in meanings if find_kind(name).restorer.has_paths(name)] or meanings
-        if len(meanings) > 1:
-            raise UsageError(f"{head} is ambiguous", f"name one of: {', '.join(meanings)}")
-        if meanings and path == f"{head}:":
-            raise UsageError(f"{path}: expected a name after the colon")
-        if meanings:
-            return ResolvedSelector(name=meanings[0], item=item)
-    return None
-
-
-def _meanings(kind: str, path: str, sources: Collection[str], *, short: bool) -> list[str]:
-    name = f"{kind}/{path}"
-    if name in sources:
-        return [name]
-    prefix = f"{name.removesuffix('/')}/"
-    by_end = []
-    if short and find_kind(kind).traits.group == DATABASES:
-        by_end = [source for source in _below(f"{kind}/", sources) if source.endswith(f"/{path}")]
-    return by_end if _below(prefix, sources) in ([], by_end) else [prefix, *by_end]
+    name, _, _ = text.partition(":")
+    candidates = {*sources, *_possible_databases(name, config)}
+    archived = resolve_selector(text, candidates)
+    return archived if archived.name in candidates else resolved
 
 
 def expand_selector(text: str, sources: Collection[str]) -> list[str]:
-    """Return the full names for an option that takes entire sources."""
+    """Return the full names of the sources that a selector means, for an option that takes entire sources.
+
+    A selector that names an item or matches nothing is kept, for the caller to report.
+    """
     resolved = resolve_selector(text, sources)
     if resolved.item:
         return [text]
-    names = resolved.implied or (resolved.name,)
-    return [source for name in names for source in (name.endswith("/") and _below(name, sources)) or [name]]
+
+    expanded = []
+    for name in resolved.implied or (resolved.name,):
+        matches = _below(name, sources) if name.endswith("/") else []
+        expanded += matches or [name]
+
+    return expanded
+
+
+def _possible_databases(name: str, config: Config) -> list[str]:
+    """Return the configured databases, and the full names that ``name`` could have in the archived clusters."""
+    _, slash, database = name.rpartition("/")
+
+    possible: list[str] = []
+    for entry in config.databases:
+        configured_names = source_names(entry)
+        if not isinstance(entry, CnpgDatabase) or entry.databases is not None:
+            possible += configured_names
+            continue
+
+        # This entry covers all databases of its cluster, so the WAL may have one of any name.
+        cluster = configured_names[0]
+        if entry.continuous and slash and not source_matches(cluster, name):
+            possible.append(f"{cluster}/{database}")
+
+    return possible
+
+
+def _resolve_namespaced(path: str, sources: Collection[str]) -> ResolvedSelector:
+    """Resolve ``NAMESPACE`` or ``NAMESPACE/…``. A source with that name takes precedence over an object."""
+    data_sources = [source for source in sources if find_kind(source).is_namespaced(source)]
+    namespace, _, rest = path.partition("/")
+    if rest:
+        resolved = _resolve_in(list(KINDS), path, data_sources)
+        if resolved is not None:
+            return resolved
+
+    names = []
+    if Manifests.name in sources:
+        names.append(f"{Manifests.name}/{path.removesuffix('/')}")
+    if not rest:
+        prefixes = [f"{kind}/{namespace}/" for kind in KINDS]
+        names += [prefix for prefix in prefixes if _below(prefix, data_sources)]
+
+    name, *implied = names or [path]
+    return ResolvedSelector(name=name, implied=tuple(implied))
+
+
+def _resolve_in(kinds: Sequence[str], path: str, sources: Collection[str]) -> ResolvedSelector | None:
+    """Resolve ``NAME`` or ``NAME:ITEM`` among the sources of these kinds. Return None if nothing matches."""
+    is_kind_named = len(kinds) == 1
+
+    # Both a name and an item may contain colons, so try each split, with the longest name first.
+    colons = [index for index, character in enumerate(path) if character == ":"]
+    for end in (len(path), *reversed(colons)):
+        name = path[:end]
+        item = path[end + 1 :]
+
+        meanings = []
+        for kind in kinds:
+            meanings += _meanings(kind, name, sources, allow_short_name=is_kind_named)
+        if not meanings:
+            continue
+
+        if item:  # of a volume and a dump with the same name, only one has files
+            with_files = [source for source in meanings if find_kind(source).restorer.has_paths(source)]
+            meanings = with_files or meanings
+
+        if len(meanings) > 1:
+            raise UsageError(f"{name} is ambiguous", f"name one of: {', '.join(meanings)}")
+        if path == f"{name}:":
+            raise UsageError(f"{path}: expected a name after the colon")
+        return ResolvedSelector(name=meanings[0], item=item)
+
+    return None
+
+
+def _meanings(kind: str, path: str, sources: Collection[str], *, allow_short_name: bool) -> list[str]:
+    """Return what ``KIND/PATH`` can mean: a source, a prefix of sources, or databases whose names end like that."""
+    name = f"{kind}/{path}"
+    if name in sources:
+        return [name]
+
+    matches_by_end = []
+    if allow_short_name and find_kind(kind).traits.group == DATABASES:
+        matches_by_end = [source for source in _below(f"{kind}/", sources) if source.endswith(f"/{path}")]
+
+    prefix = f"{name.removesuffix('/')}/"
+    matches_by_prefix = _below(prefix, sources)
+    if matches_by_prefix and matches_by_prefix != matches_by_end:
+        return [prefix, *matches_by_end]
+    return matches_by_end
 
 
 def _below(prefix: str, sources: Iterable[str]) -> list[str]:

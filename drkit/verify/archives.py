@@ -35,6 +35,7 @@ from drkit.common.values import to_document
 from drkit.config.sections import DATABASES
 from drkit.interfaces.continuous_archive import ContinuousArchive
 from drkit.interfaces.finding_log import FindingLog
+from drkit.interfaces.linked_source import LinkedKind
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.interfaces.trial_restore import is_unrestored, not_restored, try_restore
 from drkit.sources.kinds import kind_of
@@ -267,6 +268,10 @@ class VerifyRun:
     def _read_share(self, repository: str, entries: Sequence[SourceEntry], cycle: float) -> None:
         """Read the share of a linked repository that is due. The loss of the newest backup cannot be accepted."""
         newest = entries[0]
+        kind = kind_of(newest)
+        if not isinstance(kind, LinkedKind):  # another version of drkit has backed it up
+            return
+
         now = self._clock.now()
         log = last_shares(self._config.cluster.name)
         accepted = self._recorded[newest.vault].accepted
@@ -279,7 +284,7 @@ class VerifyRun:
             self._reporter.task(f"reading {share.share:.0%} of the {subject}") as task,
         ):
             try:
-                result = kind_of(newest).read_share(self._vaults[newest.vault], entries, share, task)
+                result = kind.read_share(self._vaults[newest.vault], entries, share, task)
             except VerificationFailed:
                 suspect_repository(self._config.cluster.name, repository)
                 raise

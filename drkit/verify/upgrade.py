@@ -16,11 +16,14 @@ from drkit.common.values import Value
 from drkit.interfaces.finding_log import FindingLog
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.interfaces.trial_restore import is_unrestored, try_restore
-from drkit.sources.kinds import kind_of
+from drkit.sources.postgres.kind import Databases, Globals
+from drkit.sources.postgres.major_upgrade import check_database, check_roles
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.points.selection import SelectedSource
 from drkit.vault.site import Site
 from drkit.verify.run import VerifyRequest, find_point, select_sources
+
+_CHECKS_BY_KIND = {Databases.name: check_database, Globals.name: check_roles}
 
 
 class UpgradeVerification(Value):
@@ -48,7 +51,7 @@ def verify_upgrade(site: Site, request: VerifyRequest, major: int, reporter: Rep
     site = site.reading_from(vaults)
     log = FindingLog()
     for choice in select_sources(site, catalog, find_point(catalog, request), reporter).chosen:
-        if kind_of(choice.source).follows_postgres:
+        if choice.source.kind in _CHECKS_BY_KIND:
             log.add(choice.source.name, _try_source(site, choice, major, reporter))
     if not log.items:
         raise NoSuchPoint("--postgres: there is no backup of a PostgreSQL database", "create one: drkit backup")
@@ -62,4 +65,4 @@ def _try_source(site: Site, choice: SelectedSource, major: int, reporter: Report
         vault = site.vaults[entry.vault]
         config = site.config
         call = VerifyCall(entry=entry, descriptor=descriptor, vault=vault, config=config, reporter=reporter, task=task)
-        return try_restore(partial(kind_of(entry).verify_upgrade, call, major), config.stall_seconds(entry.size))
+        return try_restore(partial(_CHECKS_BY_KIND[entry.kind], call, major), config.stall_seconds(entry.size))

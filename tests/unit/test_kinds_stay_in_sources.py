@@ -1,40 +1,31 @@
-"""No code outside ``sources/`` names a kind of source. import-linter checks that none imports one."""
+"""Neither an engine nor the code that it builds on names a kind of source. import-linter checks their imports."""
 
 import ast
 from collections.abc import Iterator
 
 import pytest
 
+from drkit.interfaces.source_kind import SourceKind
 from drkit.sources.kinds import KINDS
 from tests.support import ROOT
 
+MAY_NAME_A_KIND = ("sources/", "cli/", "web/", "setup/", "service/", "audit/", "drill/", "escrow/", "browse/")
+
 NAMED_BY_THE_USER = {
-    ("cli/backup.py", "manifests"): "the argument of drkit backup",
     ("config/sections.py", "database/"): "the name of the source that an entry of drkit.yaml defines",
     ("config/command_section.py", "command/"): "the name of the source that an entry of drkit.yaml defines",
-    ("audit/collect_snapshot.py", "images"): "the source that a rule tells the user to back up",
 }
 OTHER_MEANINGS = {
     ("config/model.py", "volumes"): "a key of drkit.yaml",
-    ("setup/complete_config.py", "volumes"): "a key of drkit.yaml",
-    ("setup/complete_config.py", "command"): "a key of drkit.yaml",
     ("config/in_pod.py", "volumes"): "a key of drkit.yaml",
     ("providers/", "volumes"): "Hetzner's block storage",
     ("target/infrastructure.py", "volumes"): "the network volumes in a topology",
     ("cluster/views/cluster.py", "volumes"): "the PersistentVolumes of a cluster",
-    ("audit/rules/data_loss.py", "volumes"): "a runbook",
     ("providers/hetzner/server_types.py", "images"): "Hetzner's images for servers",
-    ("setup/chart/node_image.py", "images"): "a command of ctr",
-    ("audit/rules/servers_and_etcd.py", "datastore"): "the live datastore",
     ("cluster/kube/", "command"): "a field of Kubernetes",
     ("cluster/k3s.py", "manifests"): "a directory of k3s",
     ("common/sqlite_sandbox.py", "database"): "a temporary file",
-    ("drill/", "database"): "an option of a probe",
-    ("audit/runbook_pages.py", "database"): "a placeholder in the runbooks",
-    ("cli/init_dialog.py", "database"): "the label of a question",
-    ("cli/completion.py", "manifests"): "a mode of restore",
     ("config/job_sections.py", "manifests"): "a mode of restore",
-    ("service/schedule/jobs.py", "manifests"): "a mode of restore",
 }
 
 
@@ -58,7 +49,16 @@ def test_only_the_listed_places_have_the_name_of_a_kind() -> None:
     found = set()
     for file in package.rglob("*.py"):
         path = str(file.relative_to(package))
-        for name in () if path.startswith("sources/") else named_kinds(file.read_text(encoding="utf-8")):
+        if path.startswith(MAY_NAME_A_KIND):
+            continue
+
+        for name in named_kinds(file.read_text(encoding="utf-8")):
             listed = ((place, word) for place, word in allowed if word == name and path.startswith(place))
             found.add(next(listed, (path, name)))
     assert found == allowed
+
+
+def test_source_kind_stays_small() -> None:
+    """What only some kinds can do belongs in a protocol, or in the kind's own package."""
+    members = {name for name in (*vars(SourceKind), *SourceKind.__annotations__) if not name.startswith("_")}
+    assert len(members) <= 20

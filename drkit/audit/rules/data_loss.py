@@ -11,7 +11,7 @@ from drkit.cluster.image_names import full_image_name, image_registry, is_saved_
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.cluster.views.workloads import ContainerView, WorkloadView
 from drkit.common.values import Ref
-from drkit.sources.kinds import KINDS
+from drkit.sources.commands.suggest_dump import suggest_dump
 
 _STORAGE_RUNBOOK: Final = runbook_path("volumes")
 
@@ -34,14 +34,13 @@ def _check_unreplicated(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
 
 def _check_not_dumped(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:
     for workload in snapshot.active_workloads:
-        for kind in KINDS.values():
-            if suggestion := kind.suggest_dump(workload, snapshot.sources):
-                yield AuditFinding(
-                    subject=workload.subject,
-                    message=suggestion.reason,
-                    fix=Fix("back it up with a dump", suggestion.settings, "drkit"),
-                    data="the entire database",
-                )
+        if suggestion := suggest_dump(workload, snapshot.sources):
+            yield AuditFinding(
+                subject=workload.subject,
+                message=suggestion.reason,
+                fix=Fix("back it up with a dump", suggestion.settings, "drkit"),
+                data="the entire database",
+            )
 
 
 def _check_own_registry(snapshot: AuditSnapshot) -> Iterator[AuditFinding]:

@@ -19,7 +19,7 @@ from drkit.cluster.views.network import PolicyPeer, PolicyRule
 from drkit.cluster.views.pods import PodView
 from drkit.cluster.views.postgres import CLUSTER_LABEL, POOLER_LABEL
 from drkit.cluster.views.workloads import NAME_LABEL
-from drkit.sources.kinds import KINDS
+from drkit.sources.commands.suggest_dump import database_ports
 
 _POSTGRES_PORTS: Final = {"postgresql": 5432, "pgbouncer": 5432}
 _NAMESPACE_LABEL: Final = "kubernetes.io/metadata.name"
@@ -41,7 +41,7 @@ def _databases(snapshot: AuditSnapshot) -> Iterator[_Database]:
             pods = snapshot.pods_of(owner)
             yield _Database(owner=owner, pods=pods, selector={label: owner.name}, ports=_POSTGRES_PORTS)
     for workload in snapshot.active_workloads:
-        if ports := {name: port for kind in KINDS.values() for name, port in kind.database_ports(workload).items()}:
+        if ports := database_ports(workload):
             pods = snapshot.pods_of(workload)
             yield _Database(owner=workload, pods=pods, selector=workload.selector_labels, ports=ports)
 

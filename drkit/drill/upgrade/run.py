@@ -32,13 +32,14 @@ from drkit.drill.upgrade.manifest_file import apply_manifests
 from drkit.drill.upgrade.rehearsal_cluster import compare_data, open_copy, read_data
 from drkit.drill.upgrade.under_probes import ProbedUpgrade
 from drkit.drill.verdict import EXCEEDED, EXIT_CODES, LOST, Verdict
-from drkit.interfaces.object_rehearsal import LOST_PATCH, ObjectRehearsal
 from drkit.providers import naming
 from drkit.restore.rehearsals import stop_rehearsals
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import get_target
 from drkit.restore.run import preview_restore, restore
-from drkit.sources.kinds import find_kind
+from drkit.sources.objects.kind import Manifests
+from drkit.sources.objects.stored_export import read_stored_objects
+from drkit.sources.objects.upgrade_effects import LOST_PATCH, UpgradeEffects
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.catalog import open_descriptor
 from drkit.vault.site import Site
@@ -102,13 +103,13 @@ def _refuse(consequence: str) -> None:
     raise PreflightFailed(f"a rehearsal must change nothing that exists, but {consequence}")
 
 
-def _read_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> ObjectRehearsal:
+def _read_objects(site: Site, request: RestoreRequest, reporter: Reporter) -> UpgradeEffects:
     for planned in preview_restore(site, request, reporter).sources:
-        if (kind := find_kind(planned.source)).spans_namespaces:
+        if planned.source == Manifests.name:
             point = site.read_catalog().find(planned.point)
             entries = point.usable(open_descriptor(point, site.vaults, site.verifier).sources)
             entry = next(entry for entry in entries if entry.name == planned.source)
-            return kind.rehearse_objects(entry, site.vaults[entry.vault])
+            return UpgradeEffects(read_stored_objects(site.vaults[entry.vault], entry))
     raise NoSuchPoint("there is no backup of the cluster's objects", "create one: drkit backup")
 
 
@@ -143,7 +144,7 @@ class _Rehearsal:
     request: UpgradeRequest
     restored: RestoreReport
     copy: DrillCluster
-    objects: ObjectRehearsal
+    objects: UpgradeEffects
     reporter: Reporter
 
     def run(self) -> tuple[Verdict, list[Finding]]:

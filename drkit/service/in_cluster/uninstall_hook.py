@@ -14,7 +14,7 @@ from drkit.config.loader import load_config
 from drkit.drill.revert import undo_drills
 from drkit.service.in_cluster.chart_release import COMPONENT_LABEL, ChartRelease
 from drkit.service.schedule.job_queue import JobQueue
-from drkit.sources.kinds import KINDS
+from drkit.sources.kinds import continuous_kinds
 
 _STOP_SECONDS = 240.0
 """Longer than the grace period of the pods, in which a drill reverts its faults."""
@@ -33,7 +33,7 @@ def prepare_uninstall(file: Path, reporter: Reporter) -> None:
     if query_restore_id(release.api) != read_pod_setup(file).restore:
         return  # drkit has not worked in this copy of the cluster, and must not write its WAL to the vaults
     JobQueue(config.cluster.name).release()
-    for kind in KINDS.values():
+    for kind in continuous_kinds():
         kind.release(config, reporter, everything=True)
     cleanup = undo_drills(file, reporter)
     for line in cleanup.reverted:

@@ -35,7 +35,9 @@ from drkit.config.model import Config
 from drkit.config.sections import CnpgDatabase
 from drkit.providers.plugins import is_disposable
 from drkit.setup.checks import vaults
-from drkit.sources.kinds import KINDS
+from drkit.sources.commands.source import check_command
+from drkit.sources.postgres.checks import cnpg_checks
+from drkit.sources.volumes.checks import volume_checks
 
 _COMMAND_TIMEOUT = 30.0
 _LIMITS = RequestLimits(connections=8, rate=50.0, connect_seconds=5.0, read_seconds=20.0, attempts=2)
@@ -59,7 +61,10 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
     hosts = inventory.etcd_machines(config.cluster)
     checks += [CheckSpec(f"etcd host {host.name}", partial(_check_node, config, host)) for host in hosts]
     if api:
-        checks += [check for kind in KINDS.values() for check in kind.cluster_checks(config, api)]
+        checks += cnpg_checks(config, api)
+        checks += volume_checks(config, api)
+        for entry in config.command_sources:
+            checks.append(CheckSpec(entry.source, partial(check_command, entry, api, config)))
         checks += permission_checks(config, api)
     return checks
 

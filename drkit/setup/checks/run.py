@@ -25,7 +25,7 @@ from drkit.setup.checks import hetzner, service, vaults
 from drkit.setup.checks.copies import copy_checks
 from drkit.setup.checks.credentials import local_credential_checks, ssh_key_checks
 from drkit.setup.checks.volume_keys import volume_key_checks
-from drkit.sources.kinds import KINDS
+from drkit.sources.postgres.checks import database_checks, replication_checks, scratch_checks
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.site import open_site
@@ -60,7 +60,9 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     running_basic = check_runner.start(basic_checks)
     running_other = check_runner.start(
         [
-            *(check for kind in KINDS.values() for check in kind.checks(config)),
+            *database_checks(config),
+            *replication_checks(config),
+            *scratch_checks(config),
             *vaults.storage_checks(config),
             *copy_checks(config, file),
             *hetzner.storage_box_checks(config),

@@ -2,61 +2,63 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from drkit.cluster.kube.api import KubeClient
-from drkit.common.check_runner import CheckSpec
 from drkit.common.findings import Finding
 from drkit.config.model import Config
+from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
 from drkit.interfaces.source_kind import (
     Counts,
     PointDifference,
     SourceKind,
-    SourceSuggestion,
     VerifyCall,
     diff_mappings,
     diff_value,
 )
 from drkit.sources.commands.details import CommandDetails
+from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.cluster.views.workloads import WorkloadView
     from drkit.interfaces.restorer import Restorer
 
 
-class Commands(SourceKind[CommandDetails]):
+class Commands(SourceKind[CommandDetails], BrowsableKind):
     """One dump for each entry of ``command_sources``."""
 
     name = "command"
     details = CommandDetails
     restores_to_verify = True
     verified_last = True
+    reads_to_list = False
     traits = SourceTraits(removable=True, listed_with=("topology",), listed_through=("manifests",))
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.config.command_sources:
             return ()
+
         from drkit.sources.commands.source import CommandSource, is_deleted
 
         api = call.require_api("command_sources: running commands in pods")
         return [CommandSource(entry, api) for entry in call.config.command_sources if not is_deleted(entry, api)]
 
     def configured_names(self, config: Config) -> Iterable[str]:
-        return [entry.source for entry in config.command_sources if config.cluster.kubeconfig and not entry.optional]
+        if not config.cluster.kubeconfig:
+            return []
+        return [entry.source for entry in config.command_sources if not entry.optional]
 
     def measure(self, entry: SourceEntry) -> Counts:
         dump = self.details.of(entry)
         return {dump.unit: dump.counts, "bytes": {"": entry.size}}
 
-    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.commands.source import check_command
-
-        return [CheckSpec(entry.source, partial(check_command, entry, api, config)) for entry in config.command_sources]
+    def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:  # noqa: ARG002 - the details have them
+        dump = self.details.of(entry)
+        return {
+            f"{entry.name}:{item}": ItemState(f"{count} {dump.unit}") for item, count in dump.counts.items() if item
+        }
 
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         from drkit.sources.commands.scratch_load import verify_command_dump
@@ -75,13 +77,3 @@ class Commands(SourceKind[CommandDetails]):
         from drkit.sources.commands.dump_plan import DumpRestorer
 
         return DumpRestorer()
-
-    def suggest_dump(self, workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
-        from drkit.sources.commands.suggest_dump import suggest_dump
-
-        return suggest_dump(workload, sources)
-
-    def database_ports(self, workload: WorkloadView) -> dict[str, int]:
-        from drkit.sources.commands.suggest_dump import database_ports
-
-        return database_ports(workload)

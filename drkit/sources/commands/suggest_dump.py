@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
 
 from drkit.cluster.views.workloads import ContainerView, WorkloadView
 from drkit.config.sections import source_matches
-from drkit.interfaces.source_kind import SourceSuggestion
-from drkit.sources.commands.presets import preset_for_image, repository
 
 _SQLITE_FILES: Final = {
     "vaultwarden/server": "/data/db.sqlite3",
@@ -21,6 +20,14 @@ _SQLITE_FILES: Final = {
 _PORTS: Final = {"postgres": 5432, "mariadb": 3306, "mysql": 3306, "mongodb": 27017, "redis": 6379, "valkey": 6379}
 """The default port of each preset's server."""
 _OTHER_DATABASE: Final = frozenset({"DATABASE_URL", "GF_DATABASE_TYPE", "GF_DATABASE_URL", "UPTIME_KUMA_DB_TYPE"})
+
+
+@dataclass(frozen=True)
+class SourceSuggestion:
+    """Why a source should be added, and the keys of drkit.yaml that add it."""
+
+    reason: str
+    settings: Mapping[str, Any]
 
 
 def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSuggestion | None:
@@ -41,6 +48,8 @@ def suggest_dump(workload: WorkloadView, sources: Collection[str]) -> SourceSugg
 
 def database_ports(workload: WorkloadView) -> dict[str, int]:
     """Return the ports of the known database servers in a workload, by name or else by number."""
+    from drkit.sources.commands.presets import preset_for_image  # noqa: PLC0415 - slow to import
+
     ports: dict[str, int] = {}
     for container in workload.containers:
         if default := _PORTS.get(preset_for_image(container.image) or ""):
@@ -51,6 +60,8 @@ def database_ports(workload: WorkloadView) -> dict[str, int]:
 
 
 def _preset_settings(container: ContainerView) -> dict[str, str]:
+    from drkit.sources.commands.presets import preset_for_image, repository  # noqa: PLC0415 - slow to import
+
     if preset := preset_for_image(container.image):
         return {} if _is_client_or_standby(container) else {"preset": preset}
     if not any(variable.name in _OTHER_DATABASE for variable in container.env):

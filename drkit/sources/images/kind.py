@@ -1,8 +1,8 @@
-"""The kind ``images``."""
+"""The kind ``images``: which container images the pods run, and the selected images themselves."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Images(SourceKind[ImageDetails]):
-    """The container images of all pods."""
+    """One source that records the digests of all images in use, and stores those that the setting ``images`` names."""
 
     name = "images"
     details = ImageDetails
@@ -25,6 +25,7 @@ class Images(SourceKind[ImageDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if call.api is None:
             return ()
+
         from drkit.sources.images.source import ImageSource
 
         return [ImageSource(call.api, call.nodes, call.config.images, vaults=call.config.cluster.vaults)]
@@ -34,6 +35,7 @@ class Images(SourceKind[ImageDetails]):
 
         with call.open() as reader:
             missing = self.details.of(call.entry).saved.keys() - list_archived_images(reader)
+
         return [Finding(message=f"the image {name} is missing") for name in sorted(missing)]
 
     def summarize(self, entry: SourceEntry) -> str:
@@ -43,13 +45,11 @@ class Images(SourceKind[ImageDetails]):
     def describe(self, entry: SourceEntry) -> Iterator[str]:
         saved = self.details.of(entry).saved
         for name, digests in self._digests(entry).items():
-            yield f"{name} {digests}{' (saved)' if name in saved else ''}"
+            remark = " (saved)" if name in saved else ""
+            yield f"{name} {digests}{remark}"
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         return diff_mappings(new.name, "", self._digests(old), self._digests(new))
-
-    def saved_images(self, entry: SourceEntry) -> Collection[str]:
-        return self.details.of(entry).saved
 
     def _digests(self, entry: SourceEntry) -> dict[str, str]:
         return {name: " ".join(digests) for name, digests in self.details.of(entry).digests.items()}

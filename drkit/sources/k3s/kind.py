@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from drkit.cluster.k3s import DatastoreType
@@ -24,7 +23,10 @@ if TYPE_CHECKING:
 
 
 class Datastore(SourceKind[DatastoreDetails]):
-    """A snapshot of etcd, a copy of SQLite, or a dump of PostgreSQL, which is treated like any other dump."""
+    """A snapshot of etcd or SQLite, or a dump of PostgreSQL.
+
+    A dump has the same details as that of any other database, so ``Databases`` verifies and describes it.
+    """
 
     name = "datastore"
     details = DatastoreDetails
@@ -33,11 +35,18 @@ class Datastore(SourceKind[DatastoreDetails]):
         config = call.config
         if not config.cluster.is_configured:
             return ()
+
         from drkit.sources.k3s.datastore.source import DatastoreSource
 
         label = archive_names.new_point_id(SystemClock().now())
-        source = DatastoreSource(call.servers, label, tuple(config.postgresql.bin_dirs), vaults=config.cluster.vaults)
-        return [replace(source, has_etcd_hosts=bool(config.cluster.etcd))]
+        source = DatastoreSource(
+            call.servers,
+            label,
+            tuple(config.postgresql.bin_dirs),
+            vaults=config.cluster.vaults,
+            has_etcd_hosts=bool(config.cluster.etcd),
+        )
+        return [source]
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [self.name] if config.cluster.is_configured else []
@@ -48,6 +57,7 @@ class Datastore(SourceKind[DatastoreDetails]):
         datastore = self.details.of(call.entry).datastore
         if datastore is DatastoreType.POSTGRESQL:
             return Databases().verify(call)
+
         with call.open() as reader:
             return call.compare(fingerprint_datastore(datastore, reader))
 
@@ -72,8 +82,8 @@ class Datastore(SourceKind[DatastoreDetails]):
         return DatastoreRestorer()
 
 
-class _HostFiles(SourceKind[ServerFilesDetails]):
-    """A tar file from one host."""
+class _MachineFiles(SourceKind[ServerFilesDetails]):
+    """The base of the kinds whose source is a tar archive of files from one machine."""
 
     details = ServerFilesDetails
 
@@ -86,8 +96,10 @@ class _HostFiles(SourceKind[ServerFilesDetails]):
         from drkit.sources.k3s.file_archive import diff_listings, list_archive
 
         with call.open() as reader:
-            found = list_archive(reader)
-        return [Finding(message=change) for change in diff_listings(self.details.of(call.entry).files, found)]
+            actual = list_archive(reader)
+
+        recorded = self.details.of(call.entry).files
+        return [Finding(message=change) for change in diff_listings(recorded, actual)]
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
         """Report only the paths, because the contents may be secret."""
@@ -95,7 +107,7 @@ class _HostFiles(SourceKind[ServerFilesDetails]):
         return [change.replace(before=None, after=None) for change in changes]
 
 
-class ServerFiles(_HostFiles):
+class ServerFiles(_MachineFiles):
     """The configuration, tokens and certificates of k3s on each node."""
 
     name = "server-files"
@@ -105,22 +117,21 @@ class ServerFiles(_HostFiles):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.nodes:
             return ()
+
         from drkit.sources.k3s.server_files import NodeDepartures, ServerFilesSource
 
         extra = tuple(call.config.server_files.extra)
         vaults = call.config.cluster.vaults
         departures = NodeDepartures(call.api) if call.api else None
-        return [
-            ServerFilesSource(node, extra, vaults=vaults)
-            if node in call.servers
-            else ServerFilesSource(node, vaults=vaults, departures=departures)
-            for node in call.nodes
-        ]
 
-    def read_cluster_token(self, entry: SourceEntry, vaults: Mapping[str, Vault]) -> str:
-        from drkit.sources.k3s.server_files import read_stored_token
+        sources = []
+        for node in call.nodes:
+            if node in call.servers:
+                sources.append(ServerFilesSource(node, extra, vaults=vaults))
+            else:  # a worker may leave the cluster during the backup
+                sources.append(ServerFilesSource(node, vaults=vaults, departures=departures))
 
-        return read_stored_token(vaults[entry.vault], entry)
+        return sources
 
     @property
     def restorer(self) -> Restorer:
@@ -129,7 +140,7 @@ class ServerFiles(_HostFiles):
         return NodeRestorer()
 
 
-class EtcdHosts(_HostFiles):
+class EtcdHosts(_MachineFiles):
     """What is needed to set up the members of an external etcd again. Their data is the source ``datastore``."""
 
     name = ETCD_HOST
@@ -139,9 +150,10 @@ class EtcdHosts(_HostFiles):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.etcd_hosts:
             return ()
+
         from drkit.sources.k3s.etcd_hosts.source import EtcdHostSource
 
-        return [EtcdHostSource(host, vaults=call.config.cluster.vaults) for host in call.etcd_hosts]
+        return [EtcdHostSource(machine, vaults=call.config.cluster.vaults) for machine in call.etcd_hosts]
 
     def summarize(self, entry: SourceEntry) -> str:
         return f"etcd {EtcdHostDetails.of(entry).version}"
@@ -163,11 +175,15 @@ class Topology(SourceKind[TopologyDetails]):
         cluster = call.config.cluster
         if not cluster.is_configured:
             return ()
+
         from drkit.sources.k3s.cluster_topology import TopologySource, project_reader
 
-        hosts = tuple(dict.fromkeys((*call.nodes, *call.etcd_hosts)))
-        etcd = [host.address for host in cluster.etcd if host.address]
-        return [TopologySource(call.api, hosts, project_reader(cluster), vaults=cluster.vaults, etcd_addresses=etcd)]
+        machines = tuple(dict.fromkeys((*call.nodes, *call.etcd_hosts)))
+        etcd_addresses = [member.address for member in cluster.etcd if member.address]
+        source = TopologySource(
+            call.api, machines, project_reader(cluster), vaults=cluster.vaults, etcd_addresses=etcd_addresses
+        )
+        return [source]
 
     def configured_names(self, config: Config) -> Iterable[str]:
         return [self.name] if config.cluster.is_configured else []
@@ -175,10 +191,10 @@ class Topology(SourceKind[TopologyDetails]):
     def verify(self, call: VerifyCall) -> Iterator[Finding]:
         from drkit.sources.k3s.cluster_topology import count_stored_resources
 
-        found = count_stored_resources(call.vault, call.entry)
+        actual = count_stored_resources(call.vault, call.entry)
         expected = self.details.of(call.entry).counts
-        if found != expected:
-            yield Finding(message=f"found {found}, expected {expected}")
+        if actual != expected:
+            yield Finding(message=f"found {actual}, expected {expected}")
 
     def diff_archives(
         self, old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]

@@ -7,32 +7,33 @@ from typing import TYPE_CHECKING
 
 from drkit.common.findings import Finding
 from drkit.config.model import Config
+from drkit.interfaces.browsable_source import BrowsableKind, ItemState
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import Counts, ItemState, PointDifference, SourceKind, VerifyCall, diff_value
+from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.sources.objects.details import ExportDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.descriptor import SourceEntry, SourceTraits
 
 if TYPE_CHECKING:
-    from drkit.interfaces.object_rehearsal import ObjectRehearsal
     from drkit.interfaces.restorer import Restorer
 
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
+"""These come and go all the time, so having fewer of them is no sign of a loss."""
 
 
-class Manifests(SourceKind[ExportDetails]):
-    """One export of every object that the API can list."""
+class Manifests(SourceKind[ExportDetails], BrowsableKind):
+    """One export of every object that the API can list. Parts of it are selected as ``manifests/NAMESPACE/…``."""
 
     name = "manifests"
     details = ExportDetails
     reads_to_list = True
-    spans_namespaces = True
     traits = SourceTraits(usable_if_partial=True)
 
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if call.api is None:
             return ()
+
         from drkit.sources.objects.source import ManifestsSource
 
         return [ManifestsSource(call.api, vaults=call.config.cluster.vaults)]
@@ -49,24 +50,20 @@ class Manifests(SourceKind[ExportDetails]):
 
         return verify_export(call)
 
-    def rehearse_objects(self, entry: SourceEntry, vault: Vault) -> ObjectRehearsal:
-        from drkit.sources.objects.stored_export import read_stored_objects
-        from drkit.sources.objects.upgrade_effects import UpgradeEffects
-
-        return UpgradeEffects(read_stored_objects(vault, entry))
-
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
         from drkit.sources.objects.stored_export import list_export
 
         return list_export(entry, vault)
 
     def format_item(self, entry: SourceEntry, vault: Vault, name: str, *, public: bool) -> str:
+        """Return the text of one of the ``list_items``, without secrets. If ``public``, it has no other data either."""
         from drkit.sources.objects.stored_export import format_object
 
         return format_object(entry, vault, name, public=public)
 
     def diff(self, old: SourceEntry, new: SourceEntry) -> Iterable[PointDifference]:
-        before, after = (self.details.of(entry).versions.get("kubernetes") for entry in (old, new))
+        before = self.details.of(old).versions.get("kubernetes")
+        after = self.details.of(new).versions.get("kubernetes")
         return diff_value(new.name, "Kubernetes", before, after)
 
     def diff_archives(

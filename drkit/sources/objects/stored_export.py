@@ -16,7 +16,8 @@ from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.common.values import Ref
 from drkit.common.yaml_writer import dump_yaml
-from drkit.interfaces.source_kind import ItemState, PointDifference, VerifyCall
+from drkit.interfaces.browsable_source import ItemState
+from drkit.interfaces.source_kind import PointDifference, VerifyCall
 from drkit.sources.objects.details import ExportDetails
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.read_export import read_raw_objects, restorable_objects

@@ -22,12 +22,16 @@ from drkit.common.errors import KubeRefused
 from drkit.common.findings import Finding, Severity
 from drkit.common.text_format import join_truncated
 from drkit.common.values import Ref
-from drkit.interfaces.object_rehearsal import CHANGED_OBJECT, LOST_PATCH, REMOVED_API
 from drkit.sources.objects.read_export import restorable_objects
 from drkit.sources.objects.restore.apply_object import with_type_meta
 from drkit.sources.objects.restore.isolation import RehearsalFilter, find_backup_secrets
 from drkit.sources.objects.restore.readiness import read_k3s_components
 from drkit.sources.objects.restore.selection import client_entries, managed_reason
+
+# The codes of the findings.
+LOST_PATCH = "lost patch"
+REMOVED_API = "removed API"
+CHANGED_OBJECT = "object"
 
 _MAX_LISTED = 3
 
@@ -51,7 +55,11 @@ class _Edit:
 
 
 class UpgradeEffects:
-    """The ``ObjectRehearsal`` for the raw objects of an export."""
+    """The objects of one backup, before and after the upgrade of a rehearsal cluster that was restored from it.
+
+    Attributes:
+        k3s_versions: the versions that the backup's nodes ran.
+    """
 
     def __init__(self, objects: Iterable[TypedObject]) -> None:
         self._backup = list(objects)
@@ -63,9 +71,11 @@ class UpgradeEffects:
         self._served: set[tuple[str, str]] = set()
 
     def isolate(self, obj: Object, provider_labels: Mapping[str, str]) -> Object | None:
+        """Return a new object in a form that cannot affect the live cluster, or None if it has no such form."""
         return RehearsalFilter(self._secrets, provider_labels=tuple(provider_labels.items()))(obj)
 
     def repeat_edits(self, api: KubeApi) -> list[Finding]:
+        """Repeat the user's edits of the objects that k3s deploys, which a restore leaves out. Return what fails."""
         failures = []
         for number, edit in enumerate(self._find_edits(api)):
             try:
@@ -89,10 +99,12 @@ class UpgradeEffects:
                 yield from (_Edit(kind, isolated, entry) for entry in entries)
 
     def capture(self, api: KubeApi) -> None:
+        """Record the state before the upgrade."""
         self._before = list(restorable_objects(_list_live(api)))
         self._served = _find_served(api, self._users_by_api())
 
     def compare(self, api: KubeApi) -> Iterator[Finding]:
+        """Yield an error for each lost edit and removed API, and a remark for each other change."""
         for edit in self._edits:
             before, after = (edit.part_of(obj) for obj in (edit.original, get_if_exists(api, edit.path) or {}))
             for change in diff_objects([(edit.kind, before)], [(edit.kind, after)]):

@@ -4,17 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from drkit.cluster.kube.access_review import VOLUMES_RBAC_FILE, load_permissions, missing_permissions
 from drkit.cluster.kube.api import KubeClient, list_items, rbac_hint
 from drkit.cluster.nodes.base import Node
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
+from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import SourceFailed
 from drkit.config.model import Config
 from drkit.sources.volumes.claims import CLAIMS, ClaimAccess, select_claims
 from drkit.sources.volumes.job import uses_jobs
 from drkit.sources.volumes.node_agent import has_borg, install_borg, require_borg
 from drkit.sources.volumes.source import claim_sources
+
+
+def volume_checks(config: Config, api: KubeClient) -> list[CheckSpec]:
+    """Return the checks for the setting ``volumes``; none if it is empty."""
+    if not config.volumes:
+        return []
+
+    return [
+        CheckSpec("volumes", partial(check_volumes, config, api)),
+        CheckSpec("Borg for volumes", partial(check_borg, config, api)),
+    ]
 
 
 def check_volumes(config: Config, api: KubeClient) -> str:

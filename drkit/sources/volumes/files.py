@@ -19,7 +19,8 @@ from drkit.common.progress import Task
 from drkit.common.retries import RESTART_SECONDS, retry, while_unreachable
 from drkit.common.text_format import printable_name
 from drkit.common.values import Value
-from drkit.interfaces.source_kind import PointDifference, RepositoryShare, ShareResult
+from drkit.interfaces.linked_source import RepositoryShare, ShareResult
+from drkit.interfaces.source_kind import PointDifference
 from drkit.sources.volumes.agent_session import AgentTask, run_here
 from drkit.vault.base import Vault
 from drkit.vault.borg import BorgVault

@@ -5,30 +5,18 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING
 
-from drkit.cluster.kube.api import KubeClient
-from drkit.common.check_runner import CheckSpec
 from drkit.common.errors import CannotRestoreHere
 from drkit.common.findings import Finding
 from drkit.common.progress import Task
 from drkit.common.text_format import format_size, printable_name
-from drkit.common.values import Ref
-from drkit.config.model import Config
+from drkit.common.values import Ref, Timestamp, Value
+from drkit.interfaces.browsable_source import BrowsableKind, ItemState
+from drkit.interfaces.linked_source import LinkedKind, RepositoryShare, ShareResult
 from drkit.interfaces.source import Source
 from drkit.interfaces.source_discovery import DiscoveryCall
-from drkit.interfaces.source_kind import (
-    Counts,
-    ItemState,
-    ListedFile,
-    PointDifference,
-    RepositoryShare,
-    ShareResult,
-    SourceKind,
-    VerifyCall,
-    diff_value,
-)
+from drkit.interfaces.source_kind import Counts, PointDifference, SourceKind, VerifyCall, diff_value
 from drkit.sources.volumes.details import VolumeDetails
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_reader import discard, stream_archive
@@ -38,9 +26,19 @@ if TYPE_CHECKING:
     from drkit.interfaces.restorer import Restorer
 
 _END_OF_YEAR_9999 = 253_402_300_799
+"""The last Unix time that a ``datetime`` can hold. A file may have any time."""
 
 
-class Volumes(SourceKind[VolumeDetails]):
+class ListedFile(Value):
+    """One entry of a volume, as ``drkit points files`` shows it. ``mode`` is as in ``ls -l``, and ``size`` in bytes."""
+
+    mode: str
+    size: int
+    modified: Timestamp
+    path: str
+
+
+class Volumes(SourceKind[VolumeDetails], LinkedKind, BrowsableKind):
     """One linked repository for each claim that the setting ``volumes`` selects."""
 
     name = "volumes"
@@ -53,14 +51,17 @@ class Volumes(SourceKind[VolumeDetails]):
     def discover(self, call: DiscoveryCall) -> Sequence[Source]:
         if not call.config.volumes:
             return ()
+
         from drkit.sources.volumes.source import volume_sources
 
         nodes = {node.name: node for node in call.nodes}
         return volume_sources(call.config.volumes, call.require_api("volumes: backing up volumes"), nodes.get)
 
-    def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> Sequence[UncoveredVolume]:
+    def find_uncovered(self, call: DiscoveryCall, sources: Sequence[Source]) -> list[UncoveredVolume]:
+        """Return the volumes that no source of any kind backs up, and that the user has not chosen to skip."""
         if call.api is None:
-            return ()
+            return []
+
         from drkit.sources.volumes.source import list_uncovered_volumes
 
         return [
@@ -73,27 +74,18 @@ class Volumes(SourceKind[VolumeDetails]):
         volume = self.details.of(entry)
         return {"files": {"": volume.files}, "bytes": {"": volume.bytes}}
 
-    def cluster_checks(self, config: Config, api: KubeClient) -> Sequence[CheckSpec]:
-        from drkit.sources.volumes.checks import check_borg, check_volumes
-
-        checks = {self.name: check_volumes, "Borg for volumes": check_borg} if config.volumes else {}
-        return [CheckSpec(name, partial(check, config, api)) for name, check in checks.items()]
-
-    def install_programs(self, config: Config, api: KubeClient, ask: Callable[[str], bool]) -> Iterable[str]:
-        from drkit.sources.volumes.checks import offer_borg
-
-        return offer_borg(config, api, ask) if config.volumes else ()
-
     def verify(self, call: VerifyCall) -> Iterable[Finding]:
         if self.details.of(call.entry).has_postgres:
             raise CannotRestoreHere(
                 "it has the files of a running PostgreSQL server, and such a copy may not start",
                 "add a dump (preset: postgres) to command_sources, then list the volume under verify.skip_restore",
             )
+
         self.read(call.vault, call.entry, call.task)
         return ()
 
     def read(self, vault: Vault, entry: SourceEntry, task: Task) -> None:
+        """Read the record in the vault, and then the files in the linked archive that it names."""
         from drkit.sources.volumes.files import read_archive
 
         stream_archive(vault, entry, discard)
@@ -115,23 +107,26 @@ class Volumes(SourceKind[VolumeDetails]):
 
     def describe(self, entry: SourceEntry) -> Iterator[str]:
         volume = self.details.of(entry)
-        for reason, names in (("exclude", volume.exclude), ("CACHEDIR.TAG", volume.caches)):
-            if names:
-                yield f"left out by {reason}: {', '.join(names)}"
+        if volume.exclude:
+            yield f"left out by exclude: {', '.join(volume.exclude)}"
+        if volume.caches:
+            yield f"left out by CACHEDIR.TAG: {', '.join(volume.caches)}"
 
     def list_files(self, entry: SourceEntry, vault: Vault, paths: Sequence[str]) -> list[ListedFile]:
+        """Return the entries at or below the paths, sorted by name. Raise ``NoSuchPoint`` if a path is missing."""
         from drkit.sources.volumes.files import is_within, list_volume_files
 
-        return [
-            ListedFile(
-                mode=stat.filemode(file.mode),
-                size=file.size,
-                modified=datetime.fromtimestamp(min(max(file.modified, 0), _END_OF_YEAR_9999), UTC),
-                path=printable_name(file.name),
-            )
-            for file in list_volume_files(vault, entry, paths)
-            if file.name != "." and is_within(printable_name(file.name), paths)
-        ]
+        listed = []
+        for file in list_volume_files(vault, entry, paths):
+            path = printable_name(file.name)
+            if path == "." or not is_within(path, paths):
+                continue
+
+            unix_time = min(max(file.modified, 0), _END_OF_YEAR_9999)
+            modified = datetime.fromtimestamp(unix_time, UTC)
+            listed.append(ListedFile(mode=stat.filemode(file.mode), size=file.size, modified=modified, path=path))
+
+        return listed
 
     def list_items(self, entry: SourceEntry, vault: Vault) -> Mapping[str, ItemState]:
         from drkit.sources.volumes.files import list_volume_files

@@ -15,7 +15,8 @@ from drkit.browse.read_backup import PrintedItem, find_backup, format_item, read
 from drkit.common.progress import Reporter
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.restorer import TableRestorer
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import kind_of, list_items, reads_to_list
+from drkit.sources.objects.kind import Manifests
 from drkit.steps.request import LATEST
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import SourceEntry
@@ -112,13 +113,15 @@ class ListItems(ConsoleRequest[ItemList]):
         backup = find_backup(catalog, self.point, self.source)
         kind = kind_of(backup.source)
         name = backup.source.name
-        items = list_folder(name, _read_summaries(site, backup, call.reporter), self.folder, is_tree=kind.reads_to_list)
+        has_objects = isinstance(kind, Manifests)
+        summaries = _read_summaries(site, backup, call.reporter)
+        items = list_folder(name, summaries, self.folder, is_tree=reads_to_list(backup.source))
         return ItemList(
             source=_describe_source(backup),
             items=tuple(items[rows]),
             total=len(items),
-            can_show=kind.spans_namespaces,
-            can_restore=kind.spans_namespaces or kind.restorer.has_paths(name) or has_tables(backup.source),
+            can_show=has_objects,
+            can_restore=has_objects or kind.restorer.has_paths(name) or has_tables(backup.source),
         )
 
 
@@ -210,7 +213,7 @@ def _read_summaries(site: Site, backup: SelectedSource, reporter: Reporter) -> M
     key = backup.point.id, backup.source.name, backup.source.sha256
     summaries = _last_read.get(key)
     if summaries is None:
-        states = read_backup(site, backup, kind_of(backup.source).list_items, reporter)
+        states = read_backup(site, backup, list_items, reporter)
         summaries = {item: state.summary for item, state in states.items()}
         _last_read.clear()
         _last_read[key] = summaries

@@ -20,7 +20,7 @@ from drkit.config.sections import LIVE_TARGET
 from drkit.restore.extract_files import preview_table
 from drkit.restore.run import preview_restore
 from drkit.restore.undo_run import UndoPreview, preview_undo, selects_table
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import kind_of, list_items
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.request import LATEST, RestoreRequest, TableRequest
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
@@ -54,7 +54,7 @@ class ListChoices(ConsoleRequest[RestoreChoices]):
         if self.source not in sources or not has_tables(sources[self.source]):
             return choices
         backup = find_backup(catalog, LATEST, self.source)
-        tables = read_backup(site, backup, kind_of(backup.source).list_items, call.reporter)
+        tables = read_backup(site, backup, list_items, call.reporter)
         return choices.replace(tables={name: tables[name].summary for name in sorted(tables)[:_MAX_TABLES]})
 
 

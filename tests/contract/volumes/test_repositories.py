@@ -14,9 +14,9 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.escrow.key_rotation import replace_passphrase
-from drkit.interfaces.source_kind import RepositoryShare
+from drkit.interfaces.linked_source import RepositoryShare
 from drkit.prune.run import prune
-from drkit.sources.kinds import kind_of
+from drkit.sources.kinds import linked_kind_of
 from drkit.vault.borg import BorgVault
 from drkit.vault.points.archive_names import new_point_id
 from drkit.verify.run import VerifyRequest, verify
@@ -102,7 +102,7 @@ def test_shares_read_everything_once_and_find_damage(site: VolumeSite) -> None:
     vault = site.site.vaults["cluster"]
     with PlainReporter().task("") as task:
         shares = [RepositoryShare(start, size) for start, size in ((0, 1), (0.75, 0.5), (0.25, 0.5))]
-        whole, *halves = (kind_of(entry).read_share(vault, [entry], share, task).bytes for share in shares)
+        whole, *halves = (linked_kind_of(entry).read_share(vault, [entry], share, task).bytes for share in shares)
     assert sum(halves) == whole > 2_000_000 > 1.4 * max(halves)
     site.damage_data()
     for options in ({}, {"point": "latest"}, {"point": "latest", "deep": True}):
