@@ -1,4 +1,4 @@
-"""``drkit restore``, ``extract``, ``restore-table`` and ``teardown``."""
+"""``drkit restore``, ``extract`` and ``teardown``."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ if TYPE_CHECKING:
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command("restore", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(restore)
-    app.command("restore-table", epilog=exit_codes_help(10, 11, 12, 13, 14, 15, 16))(restore_table)
     app.command("extract", epilog=exit_codes_help(10, 11, 12, 13, 14, 15, 16))(extract)
     app.command("teardown", epilog=exit_codes_help(14, 16))(teardown)
 
@@ -215,45 +214,7 @@ def extract(
         print("\n".join(map(str, extracted.files)))
 
 
-@handle_errors
-def restore_table(
-    only: Annotated[list[str], typer.Option("--only", metavar="SOURCE", help="The database: database/NAME[:TABLE].")],
-    new_name: Annotated[str, typer.Option("--as", metavar="NAME", help="The name of the new table.")],
-    table: Annotated[str, typer.Option(metavar="NAME", help="The table in the backup.")] = "",
-    where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows.")] = "",
-    to: TargetOption = "",
-    point: PointOption = "latest",
-    at: AtOption = "",
-    take: TakeOption = None,
-    from_vault: FromVaultOption = "",
-    expect_point: ExpectPointOption = None,
-    accept_data_loss: AcceptLossOption = False,
-    config_file: ConfigOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Restore one table, or some rows, beside the live table.
 
-    Without --to, the new table is created in the database that was backed up.
-    """
-    from drkit.cli.restore_output import show_table
-    from drkit.restore import extract_files
-    from drkit.steps.request import RestoreRequest, TableRequest
-    from drkit.vault.site import open_site
-
-    request = RestoreRequest(
-        target=to,
-        only=tuple(only),
-        point=point,
-        at=parse_restore_time(at),
-        take=parse_taken(take or []),
-        from_vault=from_vault,
-        expect_points=tuple(expect_point or ()),
-        accept_data_loss=accept_data_loss,
-    )
-    rows = TableRequest(table=table, new_name=new_name, where=where)
-    with reporter() as progress:
-        result = extract_files.restore_table(open_site(config_file), request, rows, progress)
-    show_table(result, as_json=as_json)
 
 
 @handle_errors

@@ -57,12 +57,7 @@ def run_restore(site: Site, request: RestoreRequest, confirmation: str, *, resum
         return (run.resume if resume else run.restore)(site, request, ask, progress)
 
 
-def show_table(table: RestoredTable, *, as_json: bool) -> None:
-    """Print the result of a table's restore."""
-    if as_json:
-        show_json(table)
-    else:
-        print_lines([printable(f"restored {table.rows} rows from {table.point} as {table.table} in {table.database}")])
+
 
 
 def show_plan(plan: PlanPreview, *, as_json: bool) -> None:

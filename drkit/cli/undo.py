@@ -1,6 +1,7 @@
 """``drkit undo``."""
 
 from __future__ import annotations
+from drkit.cli.completion import complete_targets
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -37,6 +38,7 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 
 if TYPE_CHECKING:
+    from drkit.interfaces.restorer import RestoredTable
     from drkit.restore.undo_run import UndoPreview, UndoResult
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import Site
@@ -52,13 +54,15 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def undo(
     names: Annotated[
-        list[str], typer.Argument(help="NAMESPACE, NAMESPACE/KIND/NAME, NAMESPACE/CLAIM:PATH or database/NAME.")
+        list[str], typer.Argument(help="NAMESPACE, NAMESPACE/KIND/NAME, NAMESPACE/CLAIM:PATH or database/NAME[:TABLE].")
     ],
     at: AtOption = "",
     point: PointOption = "latest",
     new_name: Annotated[
         str, typer.Option("--as", metavar="NAME", help="Restore a database or table beside the live one.")
     ] = "",
+    where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows of the table.")] = "",
+    to: Annotated[str, typer.Option("--to", metavar="TARGET", autocompletion=complete_targets, help="Create the table in this target.")] = "",
     plan: Annotated[bool, typer.Option("--plan", help="Only show what would change.")] = False,
     confirm: ConfirmOption = "",
     take: TakeOption = None,
@@ -69,7 +73,7 @@ def undo(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Bring back a namespace, object, file or database.
+    """Bring back a namespace, object, file, database or table.
 
     Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites.
     """
@@ -79,8 +83,7 @@ def undo(
     from drkit.vault.site import open_site
 
     request = RestoreRequest(
-        target=LIVE_TARGET,
-        is_undo=True,
+        target=to,
         only=tuple(names),
         at=parse_restore_time(at),
         point=point,
@@ -88,34 +91,26 @@ def undo(
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
         new_name=new_name,
+        where=where,
         no_save=no_save,
         accept_data_loss=accept_data_loss,
     )
     site = open_site(config_file)
-    if new_name and undo_run.selects_table(site, request):
-        _restore_table(site, request, plan=plan, as_json=as_json)
-    elif plan:
+
+    if plan:
         with reporter() as progress:
             preview = undo_run.preview_undo(site, request, progress)
         _show_preview(preview, as_json=as_json)
-    else:
-        _show_result(_ask_and_undo(site, request, confirm), as_json=as_json)
-
-
-def _restore_table(site: Site, request: RestoreRequest, *, plan: bool, as_json: bool) -> None:
-    from drkit.cli.restore_output import show_table
-    from drkit.restore.extract_files import preview_table, restore_table
-    from drkit.steps.request import TableRequest
-
-    request, table = request.replace(target=""), TableRequest(table="", new_name=request.new_name)
-    if plan:
-        with reporter() as progress:
-            preview = preview_table(site, request, table, progress)
-        _show_preview(preview, as_json=as_json)
         return
-    with reporter() as progress:
-        result = restore_table(site, request, table, progress)
-    show_table(result, as_json=as_json)
+
+    result = _ask_and_undo(site, request, confirm)
+    if result.table:
+        _show_table(result.table, as_json=as_json)
+    else:
+        _show_result(result, as_json=as_json)
+
+
+
 
 
 def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> UndoResult:
@@ -138,10 +133,16 @@ def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> Und
 def _format_preview(preview: UndoPreview) -> Iterator[str]:
     rows = [[printable(source.source), source.point, format_age(source.age)] for source in preview.sources]
     yield from format_table(["SOURCE", "POINT", "AGE"], rows)
-    yield from (f"warning: {printable_message(warning)}" for warning in preview.warnings)
-    if preview.sources or preview.changes:  # otherwise only the recovery will tell
-        yield "changes:" if preview.changes else _NO_CHANGE
-    yield from (f"  {printable(change.description)}" for change in preview.changes)
+
+    for warning in preview.warnings:
+        yield f"warning: {printable_message(warning)}"
+
+    if preview.changes:
+        yield "changes:"
+        for change in preview.changes:
+            yield f"  {printable(change.description)}"
+    elif preview.sources:  # without sources, the changes are unknown until the recovery has run
+        yield _NO_CHANGE
 
 
 def _show_preview(preview: UndoPreview, *, as_json: bool) -> None:
@@ -162,5 +163,13 @@ def _show_result(result: UndoResult, *, as_json: bool) -> None:
             print(mask(f"to delete what was created: {printable(command)}"))
         if result.revert:  # on one line, to be copied
             print(add_config_option(mask(f"to revert: {printable(result.revert)}")))
+
     if result.report and result.report.partial:
         raise typer.Exit(SourceFailed.exit_code)
+
+
+def _show_table(table: RestoredTable, *, as_json: bool) -> None:
+    if as_json:
+        show_json(table)
+    else:
+        print_lines([printable(f"restored {table.rows} rows from {table.point} as {table.table} in {table.database}")])

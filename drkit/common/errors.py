@@ -43,19 +43,26 @@ class DrkitError(Exception):
     """Whether a retry may succeed, as after a network outage."""
     final: bool = False
     """Whether trying again within seconds is known to be useless or harmful, as after a rejected login."""
+    explains_resume: bool = False
+    """Whether the hint already says how to resume the restore, or that it has to start again."""
     retry_after: float | None = None
     """The seconds that the server has asked its client to wait."""
     unreadable: object = None
     """The ``SourceEntry`` that could not be read, if that is the cause: another copy can help."""
 
-    def __init__(self, message: str, hint: str = "", *, transient: bool = False, final: bool = False) -> None:
+    def __init__(self, message: str, hint: str = "", *, transient: bool = False, final: bool = False, explains_resume: bool = False) -> None:
         super().__init__(message)
+        self.explains_resume = explains_resume
         self.message = message
         self.hint = hint
         if transient:
             self.transient = True
         if final:
             self.final = True
+
+    def add_hint(self, hint: str) -> None:
+        """Append a line to the hint, unless it is empty."""
+        self.hint = "\n".join(text for text in (self.hint, hint) if text)
 
     def replace_message(self, message: str) -> None:
         """Change the message, also for tracebacks."""
@@ -154,6 +161,10 @@ class ConfigurationError(DrkitError):
     """``drkit.yaml`` or a secret that it refers to is missing or invalid."""
 
     exit_code = 4
+
+
+class MissingProviderToken(ConfigurationError):
+    """A target needs the API token of its provider, and has none."""
 
 
 class VaultUnreachable(DrkitError):

@@ -1,6 +1,8 @@
 """``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``."""
 
 from __future__ import annotations
+from drkit.steps.base import Step
+from drkit.steps.results import StepResult
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -35,13 +37,19 @@ class DescriptorReader(Protocol):
 
 
 class RestoredTable(Value):
-    """The result of ``drkit restore-table``."""
+    """A table that ``drkit undo`` has created beside the live one."""
 
     point: str
     source: str
     database: str
     table: str
     rows: int
+
+
+class CreatedTable(StepResult):
+    """The result of the step from ``TableRestorer.table_step``."""
+
+    table: RestoredTable
 
 
 class Restorer:
@@ -105,10 +113,8 @@ class TableRestorer(Restorer, ABC):
     def check_table_names(self, table: TableRequest) -> None:
         """Raise ``UsageError`` for a name that is malformed, before a long recovery starts."""
 
-    @abstractmethod
-    def require_table(self, entry: SourceEntry, table: TableRequest) -> None:
-        """Raise ``PreflightFailed`` unless the backup has the table."""
+
 
     @abstractmethod
-    def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
-        """Restore a table beside the live one: in the target or, without one, where it was backed up."""
+    def table_step(self, source: str, table: TableRequest) -> Step:
+        """Return the step that restores one table of a source. Its result is a ``CreatedTable``."""

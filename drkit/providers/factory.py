@@ -1,6 +1,7 @@
 """Creation of providers and power controls from their configuration."""
 
 from __future__ import annotations
+from drkit.common.errors import MissingProviderToken
 
 from drkit.common.errors import ConfigurationError, ProviderFailed
 from drkit.common.progress import PlainReporter, Reporter
@@ -54,7 +55,7 @@ def hetzner_token(config: Config, name: str) -> str:
         token = config.cluster.token
         section = "cluster.token"
     if token is None:
-        raise ConfigurationError(
+        raise MissingProviderToken(
             f"targets.{name}.token: expected the API token of a Hetzner project, for reading and writing",
             f"add it: targets: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
         )

@@ -1,6 +1,9 @@
-"""Whether a restore would start. ``status``, ``check``, ``--plan`` and the restore itself all ask ``assess_plan``."""
+"""Whether a restore would start. ``status``, ``check``, ``--plan`` and the restore itself apply the same rules."""
 
 from __future__ import annotations
+from drkit.common.errors import MissingProviderToken
+from drkit.restore.request_checks import check_given_up
+from functools import partial
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,7 +16,7 @@ from drkit.config.sections import NEW_CLUSTER
 from drkit.providers.factory import create_provider
 from drkit.restore.architecture import check_existing_hosts
 from drkit.restore.open_backups import Backups
-from drkit.restore.planner import build_first_plan
+from drkit.restore.prepare import build_first_plan
 from drkit.restore.previous_runs import find_conflicting, read_previous
 from drkit.restore.traffic_cutover import describe_unmoved_traffic
 from drkit.steps.base import RestorePlan
@@ -23,6 +26,7 @@ from drkit.steps.target_lock import running_restores
 
 NO_REBUILD = "no-rebuild"
 """The code of a finding that rules out ``safe``, although backups work."""
+_RECOVERY_HINT = "a source that is archived continuously loses least with a time just before the loss (--at)"
 
 
 class _UnfinishedRestore(PreflightFailed):
@@ -40,79 +44,132 @@ class PlanAssessment:
 
     @property
     def warnings(self) -> list[str]:
-        traffic = [f"the traffic will not move: {self.unmoved_traffic}"] if self.unmoved_traffic else []
-        return [*self.recoveries, *traffic]
+        warnings = list(self.recoveries)
+        if self.unmoved_traffic:
+            warnings.append(f"the traffic will not move: {self.unmoved_traffic}")
+        return warnings
+
+    def raise_first_refusal(self) -> None:
+        if self.refusals:
+            raise self.refusals[0]
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
+        """Turn an error of the block into a refusal, so that the remaining checks still run."""
         try:
             yield
         except DrkitError as error:
             self.refusals.append(error)
 
 
-def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False, preview: bool = True) -> PlanAssessment:
-    """Return all that is known without contacting the target.
+def require_ready(backups: Backups, plan: RestorePlan) -> None:
+    """Raise the first reason to refuse a new plan. The steps' own checks are left to the preflight, which follows."""
+    check_given_up(plan)
 
-    Args:
-        preview: false for a restore, which is about to run the same checks as its recovery steps and its preflight.
-    """
-    result = PlanAssessment()
+    refusals = _refusals_of_new_plan(backups.config, plan)
+    if not refusals:
+        return
+    if not (plan.is_provisional and isinstance(refusals[0], LossNotAccepted)):
+        raise refusals[0]
+
+    # The recovery may offer a later state than the dumps, so the user has to see its choices too.
+    others = _check_steps(backups, plan).refusals
+    raise LossNotAccepted(
+        losses=[*plan.losses, *(other.message for other in others)],
+        choices=[*(other.hint for other in others), _RECOVERY_HINT, *plan.choices],
+    )
+
+
+def assess_plan(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> PlanAssessment:
+    """Return all that is known about a plan without contacting the target."""
+    assessment = _check_steps(backups, plan)
     if not resuming:
-        result.refusals += _find_unfinished(backups.config, plan)
-        if plan.losses and not plan.request.accept_data_loss:
-            result.refusals.append(LossNotAccepted(plan.losses, plan.choices))
-    if not preview:
-        return result
-    with ExitStack() as stack, result.collecting():
+        assessment.refusals = _refusals_of_new_plan(backups.config, plan) + assessment.refusals
+    return assessment
+
+
+def _refusals_of_new_plan(config: Config, plan: RestorePlan) -> list[DrkitError]:
+    refusals: list[DrkitError] = []
+    if unfinished := _find_unfinished(config, plan):
+        refusals.append(unfinished)
+    if plan.losses and not plan.request.accept_data_loss:
+        refusals.append(LossNotAccepted(plan.losses, plan.choices))
+    return refusals
+
+
+def _check_steps(backups: Backups, plan: RestorePlan) -> PlanAssessment:
+    assessment = PlanAssessment()
+    with ExitStack() as stack, assessment.collecting():
         context = backups.context(plan, stack, restore_id="plan")
-        for step in plan.recovery_steps if plan.is_provisional else ():
-            with result.collecting():
-                result.recoveries += step.preview(context)
+
+        if plan.is_provisional:
+            for step in plan.recovery_steps:
+                with assessment.collecting():
+                    assessment.recoveries += step.preview(context)
+
         for step_class in step_classes(plan):
-            with result.collecting():
-                context.sources.with_fallback(lambda: step_class.check(context), backups.warnings.append)  # noqa: B023 - called at once
-        if plan.mode.is_rebuild and not plan.request.is_rehearsal:
-            result.unmoved_traffic = describe_unmoved_traffic(context)
-    return result
+            with assessment.collecting():
+                context.sources.with_fallback(partial(step_class.check, context), backups.warnings.append)
+
+        if plan.takes_over:
+            assessment.unmoved_traffic = describe_unmoved_traffic(context)
+
+    return assessment
 
 
 def probe_target(backups: Backups, plan: RestorePlan) -> list[DrkitError]:
-    """Return the further refusals that take the target's secrets."""
-    result = PlanAssessment()
-    with ExitStack() as stack, result.collecting():
+    """Return the further refusals that can be found only with the target's secrets."""
+    assessment = PlanAssessment()
+    with ExitStack() as stack, assessment.collecting():
         context = backups.context(plan, stack, restore_id="plan")
+
         for step_class in step_classes(plan):
             if step_class.previews_preflight:
-                with result.collecting():
+                with assessment.collecting():
                     step_class.preflight(context)
+
         if plan.machines:
-            create_provider(backups.config, plan.target, backups.reporter)
-            check_existing_hosts(context, skip_unreachable=True)  # spare hosts may be off until they are needed
-    return result.refusals
+            create_provider(backups.config, plan.target, backups.reporter)  # raises without a token
+            check_existing_hosts(context, skip_unreachable=True)  # spare machines may be off until they are needed
+
+    return assessment.refusals
 
 
 def assess_targets(backups: Backups) -> list[Finding]:
     """Return, for each target, whether ``drkit restore --to TARGET`` would start.
 
-    A refusal is only a warning if the user can decide it on the spot, or if the backups are its cause, which have their
-    own findings. So is that of a target without new servers while another one works: it may be meant for ``--only``.
+    A refusal is an error, with three exceptions that are warnings:
+
+    - The user can decide it on the spot.
+    - The backups are its cause. They have their own findings.
+    - The target creates no machines, and another target works. It may be meant for ``--only``.
+
     Unless one target would rebuild the cluster and move its traffic, the reasons have the code ``NO_REBUILD``.
     """
     config = backups.config
     targets = config.targets if backups.catalog.points else {}
     needs_rebuild = config.cluster.is_configured
-    rebuilds = config.rebuild_targets if needs_rebuild else []
-    results = {name: _assess_target(backups, name, probe=name in rebuilds) for name in targets}
-    blocked = {name for name, (_, is_blocked) in results.items() if is_blocked}
-    findings = {name: finding for name, (finding, _) in results.items()}
+    rebuild_targets = config.rebuild_targets if needs_rebuild else []
+
+    findings: dict[str, Finding] = {}
+    blocked = set()
+    for name in targets:
+        finding, is_blocked = _assess_target(backups, name, probe=name in rebuild_targets)
+        findings[name] = finding
+        if is_blocked:
+            blocked.add(name)
+
     for name in blocked:
         if targets[name].creates_servers or blocked == targets.keys():
             findings[name] = findings[name].replace(severity=Severity.ERROR, exit_code=PreflightFailed.exit_code)
-    if needs_rebuild and not rebuilds:
-        findings[""] = _missing_rebuild_target(config)
-    elif findings and all(findings[name].severity is not Severity.OK for name in rebuilds):
-        findings |= {name: findings[name].replace(code=NO_REBUILD) for name in rebuilds}
+
+    if needs_rebuild and not rebuild_targets:
+        return [*findings.values(), _missing_rebuild_target(config)]
+
+    if findings and not any(findings[name].severity is Severity.OK for name in rebuild_targets):
+        for name in rebuild_targets:
+            findings[name] = findings[name].replace(code=NO_REBUILD)
+
     return list(findings.values())
 
 
@@ -122,6 +179,7 @@ def _missing_rebuild_target(config: Config) -> Finding:
     if NEW_CLUSTER in config.targets:
         problem = f"the target {NEW_CLUSTER} has no spare servers"
         hint = "drkit init --spare ADDRESS"
+
     message = f"{problem}: the cluster could not be rebuilt"
     return Finding(severity=Severity.WARNING, code=NO_REBUILD, subject="rebuild", message=message, hint=hint)
 
@@ -134,13 +192,14 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
         plan = build_first_plan(backups, RestoreRequest(target=name))
         assessment = assess_plan(backups, plan)
         probed = probe_target(backups, plan) if probe else []
+
     subject = f"restore to {name}"
     severity = Severity.WARNING
     if errors := [*assessment.refusals, *probed]:
         reasons = "; ".join(dict.fromkeys(error.message for error in errors)).replace("\n", "; ")
         message = f"a {subject} would be refused: {reasons}"
         hint = f"drkit restore --to {name} --plan"
-        if any("HCLOUD_TOKEN" in error.hint for error in probed):
+        if any(isinstance(error, MissingProviderToken) for error in probed):
             hint = "HCLOUD_TOKEN=… drkit init"
     elif probe and assessment.unmoved_traffic and not backups.config.targets[name].no_traffic:
         message = f"a {subject} would not move the traffic: {assessment.unmoved_traffic}"
@@ -149,21 +208,28 @@ def _assess_target(backups: Backups, name: str, *, probe: bool) -> tuple[Finding
         severity = Severity.OK
         message = "the plan is ready"
         hint = ""
-    passing = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
-    is_blocked = not all(isinstance(error, passing) for error in assessment.refusals)
+
+    other_causes = (LossNotAccepted, NoSuchPoint, VaultLocked, _UnfinishedRestore)
+    is_blocked = not all(isinstance(error, other_causes) for error in assessment.refusals)
     return Finding(severity=severity, subject=subject, message=message, hint=hint), is_blocked
 
 
-def _find_unfinished(config: Config, plan: RestorePlan) -> Iterator[PreflightFailed]:
-    # No second cluster beside an unfinished one. If that restore is still running, the target's lock reports it later.
-    may_conflict = plan.machines and config.targets[plan.target].creates_servers and not running_restores([plan.target])
-    if may_conflict and (other := find_conflicting(read_previous(config, plan.target))):
-        name = f"restore {other.restore_id} to {plan.target}"
-        teardown = f"drkit teardown --to {plan.target}"
-        if other.destroyed:
-            yield _UnfinishedRestore(f"the removal of {name} was interrupted", f"finish it: {teardown}")
-        else:
-            yield _UnfinishedRestore(
-                f"the {name} was interrupted, and its resources still exist",
-                f"continue it with --resume; or, if its servers are not in use, delete them: {teardown}",
-            )
+def _find_unfinished(config: Config, plan: RestorePlan) -> PreflightFailed | None:
+    """Return the refusal to create a second cluster beside an unfinished one."""
+    creates_cluster = plan.machines and config.targets[plan.target].creates_servers
+    if not creates_cluster or running_restores([plan.target]):  # the target's lock reports a running restore later
+        return None
+
+    other = find_conflicting(read_previous(config, plan.target))
+    if other is None:
+        return None
+
+    name = f"restore {other.restore_id} to {plan.target}"
+    teardown = f"drkit teardown --to {plan.target}"
+    if other.destroyed:
+        return _UnfinishedRestore(f"the removal of {name} was interrupted", f"finish it: {teardown}")
+
+    return _UnfinishedRestore(
+        f"the {name} was interrupted, and its resources still exist",
+        f"continue it with --resume; or, if its servers are not in use, delete them: {teardown}",
+    )

@@ -126,28 +126,40 @@ class Attempt:
     @contextmanager
     def _recording(self, plan: RestorePlan) -> Iterator[None]:
         """Record the plan and the start of the attempt. From here on, every error says how to resume."""
-        hint = f"continue with: drkit restore --to {plan.target} --resume"
+        resume_hint = f"continue with: drkit restore --to {plan.target} --resume"
         try:
             if not self._entries or self._history.plan.is_provisional:
                 self._record(PlanEntry(plan=plan))
             if self._start_entry not in self._entries:
                 self._record(self._start_entry)
+
             yield
         except KeyboardInterrupt:
             process.stop_all()
-            stopped = (step for step in plan.steps if step.can_be_given_up and step.id in self._history.stopped)
-            for source in dict.fromkeys(name for step in stopped for name in step.sources_at_stake(plan)):
-                hint += f"\nto go on without {source}, add: --give-up {shlex.quote(source)}"
-            raise Interrupted("interrupted; all running steps have stopped", hint) from None
+            hint = "\n".join([resume_hint, *self._give_up_hints(plan)])
+            raise Interrupted("interrupted; all running steps have stopped", hint, explains_resume=True) from None
         except DrkitError as error:
-            if plan.can_resume_after(error) and "without --resume" not in error.hint:
-                error.hint = "\n".join(filter(None, (error.hint, hint)))
+            if plan.can_resume_after(error) and not error.explains_resume:
+                error.add_hint(resume_hint)
+                error.explains_resume = True
             raise
         except OSError as error:
             if error.errno not in _UNWRITABLE_ERRNOS:
                 raise
+
             path = error.filename or self._journal.path.parent
-            raise RestoreFailed(f"{path}: {error.strerror}", f"free up disk space, then {hint}") from error
+            hint = f"free up disk space, then {resume_hint}"
+            raise RestoreFailed(f"{path}: {error.strerror}", hint, explains_resume=True) from error
+
+    def _give_up_hints(self, plan: RestorePlan) -> list[str]:
+        """Offer to go on without the sources that were loading: the user may have interrupted because one hangs."""
+        stopped = self._history.stopped
+        sources: list[str] = []
+        for step in plan.steps:
+            if step.can_be_given_up and step.id in stopped:
+                sources += step.sources_at_stake(plan)
+
+        return [f"to go on without {name}, add: --give-up {shlex.quote(name)}" for name in dict.fromkeys(sources)]
 
     def _record(self, entry: RestoreEntry) -> None:
         if isinstance(entry, StatusEntry):

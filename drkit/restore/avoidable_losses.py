@@ -77,9 +77,9 @@ def find_avoidable_losses(
 
 
 def is_decided(request: RestoreRequest, source: str) -> bool:
-    """Return whether the user has chosen the point for a source, or loses nothing by it."""
+    """Return whether the user has chosen the point for a source, or has given the source up."""
     named = {*dict(request.take), *request.give_up}
-    return request.point != LATEST or request.is_rehearsal or source in named
+    return request.point != LATEST or source in named
 
 
 def _reported_shrinkage(

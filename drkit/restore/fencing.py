@@ -15,6 +15,7 @@ from drkit.cluster.kube import kubeconfig
 from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import old_cluster
+from drkit.cluster import health_urls
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult
@@ -22,14 +23,14 @@ from drkit.target.infrastructure import Infrastructure
 from drkit.target.machines import TargetMachines
 
 
-def check_takeover(request: RestoreRequest, health_urls: Sequence[HealthUrl]) -> str:
+def check_takeover(request: RestoreRequest, checks: Sequence[HealthUrl]) -> str:
     """Probe the health URLs, and return what the user must confirm by typing the cluster's name, if anything.
 
     Raises:
         TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
     """
-    urls = health_urls if request.replace_servers or request.old_is_dead else ()
-    serving = ", ".join(map(str, old_cluster.probe_health_urls(urls)))
+    urls = checks if request.replace_servers or request.old_is_dead else ()
+    serving = ", ".join(map(str, health_urls.probe_health_urls(urls)))
     if serving and not (request.switch_off or request.old_is_dead):
         raise TargetNotEmpty(
             f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
@@ -153,7 +154,7 @@ def probe_old_cluster(context: RestoreContext) -> old_cluster.OldClusterState:
     is_conclusive = partial(
         old_cluster.is_timeout_conclusive, routes=old_cluster.read_routes(), has_health_urls=bool(urls)
     )
-    answers = () if _may_have_traffic(context, address_reused=address_reused) else old_cluster.probe_health_urls(urls)
+    answers = () if _may_have_traffic(context, address_reused=address_reused) else health_urls.probe_health_urls(urls)
     return old_cluster.OldClusterState(
         probed,
         old_cluster.probe_endpoints(probed),

@@ -5,6 +5,7 @@ only if this machine has a route to the address.
 """
 
 from __future__ import annotations
+from drkit.cluster.health_urls import HealthEndpoint
 
 import http.client
 import socket
@@ -47,10 +48,6 @@ _SERVING_HINT = (
 )
 _UNKNOWN_HINT = "check at their provider that the old servers are powered off or deleted, then add --old-is-dead"
 
-_HTTP_SECONDS = 10.0
-_HEALTHY_STATUSES = range(200, 400)
-_HTTP_ERRORS = (OSError, http.client.HTTPException, ValueError)
-
 Network = IPv4Network | IPv6Network
 _RTF_REJECT = 0x200
 _SHORTEST_SPECIFIC_PREFIX = 8
@@ -75,16 +72,7 @@ class OldEndpoint:
         return f"{self.node or 'the API'} at {join_host_port(self.host, self.port)}"
 
 
-class HealthEndpoint(NamedTuple):
-    """A URL and one of the addresses of its host."""
 
-    url: str
-    address: str
-
-    def __str__(self) -> str:
-        # User information and query may hold credentials.
-        parts = urlsplit(self.url)
-        return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path} at {self.address}"
 
 
 @dataclass(frozen=True)
@@ -261,87 +249,25 @@ def _describe_alive(responding: Iterable[OldEndpoint | HealthEndpoint], running:
     return f"the old cluster is not dead: {'; '.join(evidence)}"
 
 
-def check_health_url(check: HealthUrl, address: str) -> str:
-    """Request a URL from ``address`` and return the error; empty for a 2xx or 3xx status, or the expected banner.
-
-    TLS is verified for the URL's host name.
-    """
-    try:
-        status, answer = _request(check, address)
-    except _HTTP_ERRORS as error:
-        return f"{check.url} at {address}: {error!r}"
-    return "" if status in _HEALTHY_STATUSES else f"{check.url} at {address} {answer}"
 
 
-def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
-    """Return the error with which the addresses answer a URL; empty if one is healthy, or if none answers."""
-    with ThreadPoolExecutor(max(1, len(addresses)), "health") as pool:
-        requests = {address: pool.submit(_request, check, address) for address in addresses}
-    outage = ""
-    for address, request in requests.items():
-        with suppress(*_HTTP_ERRORS):
-            status, answer = request.result()
-            if status in _HEALTHY_STATUSES:
-                return ""
-            if status != http.client.BAD_REQUEST:  # the answer of a server that expects the PROXY protocol
-                outage = f"{check.url} at {address} {answer}"
-    return outage
 
 
-def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]:
-    """Return the endpoints at which a cluster answers users now, healthy or not.
-
-    Statuses from 502 up do not count: load balancers and CDNs send them when the cluster behind them is down. Nor does
-    a TCP connection on which nothing arrives.
-    """
-    with ThreadPoolExecutor(16, "health") as pool:
-        candidates = [candidate for resolved in pool.map(_resolve_url, checks) for candidate in resolved]
-        answers = pool.map(lambda candidate: _cluster_responds(*candidate), candidates)
-        answered = (candidate for candidate, responds in zip(candidates, answers, strict=True) if responds)
-        return tuple(HealthEndpoint(check.url, address) for check, address in answered)
 
 
-def _resolve_url(check: HealthUrl) -> list[tuple[HealthUrl, str]]:
-    try:
-        records = socket.getaddrinfo(urlsplit(check.url).hostname, None, type=socket.SOCK_STREAM)
-    except _HTTP_ERRORS:
-        return []
-    return [(check, address) for address in sorted({str(record[4][0]) for record in records})]
 
 
-def _cluster_responds(check: HealthUrl, address: str) -> bool:
-    try:
-        return _request(check, address)[0] < http.client.BAD_GATEWAY
-    except ssl.SSLCertVerificationError:
-        return True  # a cluster with an expired certificate or a private CA is still running
-    except _HTTP_ERRORS:
-        return False
 
 
-def _request(check: HealthUrl, address: str) -> tuple[int, str]:
-    """Return the HTTP status, or the one that a banner amounts to, and the answer in words."""
-    if not check.is_tcp:
-        status = _fetch_status(check.url, address)
-        return status, f"answers {status}"
-    try:
-        require_banner(check, address, _HTTP_SECONDS)
-    except WrongBanner as error:
-        return http.client.INTERNAL_SERVER_ERROR, str(error)
-    return http.client.OK, ""
 
 
-def _fetch_status(url: str, address: str) -> int:
-    parts = urlsplit(url)
-    host = parts.hostname or ""
-    secure = parts.scheme == "https"
-    port = parts.port or (443 if secure else 80)
-    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-    with closing(http.client.HTTPConnection(host, port, timeout=_HTTP_SECONDS)) as connection:
-        connection.sock = socket.create_connection((address, port), timeout=_HTTP_SECONDS)
-        if secure:
-            connection.sock = ssl.create_default_context().wrap_socket(connection.sock, server_hostname=host)
-        connection.request("GET", path, headers={"Host": parts.netloc.rpartition("@")[2], "Connection": "close"})
-        return connection.getresponse().status
+
+
+
+
+
+
+
 
 
 def read_routes(directory: Path = Path("/proc/net")) -> list[Network]:

@@ -1,4 +1,4 @@
-"""The backups as a restore sees them: the catalog, the choice of a point for each source, and its copies."""
+"""The backups as a restore sees them: the catalog, the choice of a point for each source, and its archives."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from drkit.vault.site import ListedBackups, Site
 
 @dataclass(kw_only=True)
 class Backups:
-    """Reads each descriptor and topology once."""
+    """The opened vaults and their catalog. Each descriptor and topology is read only once."""
 
     config: Config
     vaults: Mapping[str, Vault]
@@ -51,6 +51,7 @@ class Backups:
     catalog: Catalog
     reporter: Reporter
     started: float = field(default_factory=time.monotonic)
+    """When the command started, on the monotonic clock. The measured RTO counts from here."""
     warnings: list[str] = field(default_factory=list)
     """What went wrong while reading, such as a descriptor that had to come from another vault."""
     descriptors: dict[str, Descriptor] = field(default_factory=dict)
@@ -59,37 +60,44 @@ class Backups:
     def select(self, request: RestoreRequest, only: Sequence[str], *, with_removed: bool = False) -> RecoverySet:
         """Choose a point for each source, with a warning for each catalog problem that may hide newer backups.
 
+        An incomplete point is only a warning here. ``SourceSelector`` reports it as a gap.
+
         Args:
             with_removed: include the sources that were removed from the cluster or the configuration.
 
         Raises:
             NoSuchPoint: no source matches.
-            PreflightFailed: the recovery point is incomplete, and the request does not accept that.
         """
         catalog = self.catalog
         if request.point != LATEST:
-            return select_point(catalog.find(request.point), only=only, accept_data_loss=request.accept_data_loss)
+            return select_point(catalog.find(request.point), only=only, accept_data_loss=True)
         if not catalog.points:
             catalog.find(LATEST)  # raises the error that explains the empty catalog
+
         expected = None if with_removed else expected_sources_if_any(self.config)
         taken = [self._take(source, point) for source, point in request.take]
         selection = select_newest(catalog.points, at=request.at, only=only, expected=expected, taken=taken)
-        problems = (problem.message.partition("\n")[0] for problem in catalog.problems)
-        warnings = (f"there may be newer backups: {problem}" for problem in problems)
-        missing = missing_point_warnings(catalog.missing, selection.chosen, request.at, only)
-        return replace(selection, warnings=(*warnings, *missing, *selection.warnings))
+
+        warnings = []
+        for problem in catalog.problems:
+            first_line, _, _ = problem.message.partition("\n")
+            warnings.append(f"there may be newer backups: {first_line}")
+        warnings += missing_point_warnings(catalog.missing, selection.chosen, request.at, only)
+
+        return replace(selection, warnings=(*warnings, *selection.warnings))
 
     def _take(self, source: str, point_id: str) -> SelectedSource:
         point = self.catalog.find(point_id)
         for entry in point.restorable_sources:
             if entry.name == source:
                 return SelectedSource(entry, point)
+
         raise NoSuchPoint(
             f"--take: {point.id} has no backup of {source}", f"list its sources: drkit points show {point.id}"
         )
 
     def in_configured_vaults(self) -> Backups:
-        """Return the backups without the copies in vaults that are no longer configured."""
+        """Return the backups without the archives in vaults that are no longer configured."""
         return replace(self, catalog=self.catalog.restrict_to_vaults(self.vaults))
 
     def add_recovered(self, points: Iterable[str]) -> None:
@@ -106,14 +114,16 @@ class Backups:
         return self.descriptors[point.id]
 
     def copies(self, chosen: Iterable[SelectedSource]) -> SourceCopies:
-        """Return the copies that a restore may read, with the details that only the full descriptors have."""
+        """Return the archives that a restore may read, with the details that only the full descriptors have."""
         return SourceCopies(entry for choice in chosen for entry in choice.point.usable(self.all_copies(choice)))
 
     def all_copies(self, choice: SelectedSource) -> list[SourceEntry]:
-        """Return all copies of a source, available or not."""
+        """Return the source's entry for each vault, whether its archive is available or not."""
         entries = [entry for entry in self.descriptor(choice.point).sources if entry.name == choice.source.name]
         if choice.source.ok:
             return entries
+
+        # Older points may have what is missing from a partial backup.
         return [kind_of(entry).restorer.complete(entry, choice, self) if entry.stored else entry for entry in entries]
 
     def topology(self, sources: SourceCopies) -> dict[str, Any]:
@@ -137,8 +147,9 @@ class Backups:
             point = self.catalog.find(planned.point)
             source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
             if source is None:
-                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume")
+                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume", explains_resume=True)
             sources.append(SelectedSource(source, point))
+
         require_configured_vaults(sources, self.vaults)
         return sources
 
@@ -166,6 +177,7 @@ class Backups:
                 self.warnings.append(str(entry.value))
 
         PlanExecutor(context, collect_warnings).run(context.plan.recovery_steps)
+
         results = context.results_of(RecoveredPoints)
         self.add_recovered(point for result in results for point in result.recovered_points)
 
@@ -174,9 +186,12 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
     """Read the catalog, and check that it has the points that the user expects."""
     listed = site.list_backups(request.from_vault)
     catalog = listed.catalog
+
     require_past_time(request.at, catalog, datetime.now(UTC))
     for expected in request.expect_points:
         require_point(catalog, expected)
+
+    # A new machine has no record of the vaults, so only the user can notice that their newest points are missing.
     can_detect_rollback = request.expect_points or listed.has_records
     newest = next((point for point in catalog.points if not point.summary.before_undo), None)
     if newest and request.point == LATEST and not can_detect_rollback:
@@ -184,6 +199,7 @@ def open_backups(site: Site, request: RestoreRequest, reporter: Reporter) -> Bac
             f"the newest backup in the vaults is {newest.id};"
             " if your last backup message names a later one, stop and pass its id as --expect-point"
         )
+
     return backups_of(site, listed, reporter)
 
 

@@ -42,20 +42,20 @@ def find_destroyable(restores: Sequence[RestoreSummary]) -> RestoreSummary | Non
 
 def find_conflicting(restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return a restore that left an incomplete cluster whose names a new restore would need."""
-    last = next((summary for summary in _rebuilds(restores) if not summary.is_rehearsal), None)
+    last = next((summary for summary in _rebuilds(restores) if not summary.expires), None)
     return last if last and _is_incomplete(last) else None
 
 
 def find_adoptable(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the newest finished rebuild that still exists, unless the configuration is for a later one."""
-    finished = (item for item in _rebuilds(restores) if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    finished = (item for item in _rebuilds(restores) if item.succeeded and not (item.expires or item.destroyed))
     return next((item for item in finished if item.restore_id >= config.cluster.restored_by), None)
 
 
 def find_database_restore(config: Config, restores: Sequence[RestoreSummary]) -> RestoreSummary | None:
     """Return the newest finished restore to a target that has only databases."""
     targets = {name for name, target in config.targets.items() if target.databases_only}
-    finished = (item for item in restores if item.succeeded and not (item.is_rehearsal or item.destroyed))
+    finished = (item for item in restores if item.succeeded and not (item.expires or item.destroyed))
     return next((item for item in finished if item.plan.target in targets), None)
 
 

@@ -5,6 +5,7 @@ settings still refer to the old addresses.
 """
 
 from __future__ import annotations
+from drkit.steps.results import Reminder
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -36,7 +37,7 @@ def provision_steps(draft: PlanDraft) -> list[Step]:
     if not draft.target.creates_servers:
         return [CreateServer(machine=machine, exists=True) for machine in draft.all_machines]
     is_hetzner = draft.target.provider == HETZNER
-    if is_hetzner and draft.request.is_rehearsal and draft.target.network is None:
+    if is_hetzner and draft.policies.isolates_workloads and draft.target.network is None:
         draft.warn(
             "the rehearsal uses the private network from the backup, which the live cluster may share;"
             f" to use another one, set targets.{draft.request.target}.network"
@@ -113,7 +114,7 @@ class CreateServer(Step):
             raise PreflightFailed(
                 f"{', '.join(missing)}: created by this restore, but no longer exists",
                 f"delete the remaining resources with drkit teardown --to {context.plan.target}, then restore again"
-                " without --resume",
+                " without --resume", explains_resume=True,
             )
         for note in infrastructure.provider.check(infrastructure.desired):
             context.reporter.note(note)
@@ -145,13 +146,13 @@ class CreateServer(Step):
             for address in fields.items(node, "addresses")
             if address["type"] in {"ExternalIP", "InternalIP"}
         ]
-        for line in address_reminders(old_node, listed, addresses):
-            call.reissue(line)
+        for reminder in address_reminders(old_node, listed, addresses):
+            call.reissue(reminder.what, reminder.detail)
         # Kubernetes may not have listed all addresses of the node's interfaces.
         before = {*listed, *inventory.host_addresses(fields.mapping(context.topology, "hosts", old_node))}
         if self.machine == context.plan.machines[0]:
-            for line in api_reminders(context.plan.mode, addresses):
-                call.reissue(line)
+            for reminder in api_reminders(context.plan.mode, addresses):
+                call.reissue(reminder.what, reminder.detail)
         return tuple(sorted(before))
 
 
@@ -226,19 +227,19 @@ def _default_route_addresses(host: Mapping[str, Any], interfaces: Mapping[str, s
     return tuple(_first_per_family(address for address, interface in interfaces.items() if interface == device))
 
 
-def address_reminders(node: str, before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
+def address_reminders(node: str, before: Sequence[str], after: Sequence[str]) -> Iterator[Reminder]:
     """Yield a reminder to update external references if a node's addresses have changed."""
     obsolete = [address for address in before if address not in after]
     if obsolete:
-        new = ", ".join(after)
-        yield f"firewall entries, allow-lists and known_hosts: {node} ({', '.join(obsolete)}) is now at {new}"
+        change = f"{node} ({', '.join(obsolete)}) is now at {', '.join(after)}"
+        yield Reminder("firewall entries, allow-lists and known_hosts", change)
 
 
-def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[str]:
-    """Yield reminders to update the clients of the API, given the first server's addresses."""
+def api_reminders(mode: str, addresses: Sequence[str]) -> Iterator[Reminder]:
+    """Yield reminders to update the clients of the API, given the addresses of the first k3s server."""
     api = ", ".join(addresses)
     if mode == RestoreMode.MANIFESTS:
-        yield f"every kubeconfig, such as CI's: the cluster has new certificates, and its API is at {api}"
-        yield "service account tokens used outside the cluster: they are no longer valid"
+        yield Reminder("every kubeconfig, such as CI's", f"the cluster has new certificates, and its API is at {api}")
+        yield Reminder("service account tokens used outside the cluster", "they are no longer valid")
     else:
-        yield f"every kubeconfig, such as CI's, that contains an old server address: the API is at {api}"
+        yield Reminder("every kubeconfig, such as CI's, that contains an old server address", f"the API is at {api}")

@@ -1,6 +1,7 @@
 """What is left for the user after a rebuild. The report shows it first."""
 
 from __future__ import annotations
+from drkit.steps.results import Reminder, StepMessage
 
 from collections.abc import Iterator, Sequence
 
@@ -20,38 +21,56 @@ def pending_adoption(plan: RestorePlan, history: RestoreHistory) -> tuple[Findin
     """Return ``NOT_ADOPTED`` if a finished restore can be adopted at once, or else what the user has to do first."""
     if not plan.takes_over:
         return ()
-    results = history.results.values()
-    given_up = (source for result in results if isinstance(result, GivenUp) for source in result.sources)
-    # Such a source has no point to return to, and archiving would make the empty server its newest state.
-    if waiting := sorted({source for source in given_up if history.copies.get(source) == RECOVERED}):
+
+    # A source from the WAL has no point to return to. Archiving would make the empty database its newest state.
+    given_up = {source for result in history.results_of(GivenUp) for source in result.sources}
+    waiting = sorted(source for source in given_up if history.copies.get(source) == RECOVERED)
+    if waiting:
         return (NOT_ADOPTED.replace(hint=f"restore {', '.join(waiting)}, then: drkit adopt"),)
-    cutovers = [result for result in results if isinstance(result, MovedTraffic)]
+
+    cutovers = history.results_of(MovedTraffic)
     if not any(cutover.has_moved for cutover in cutovers):
-        entry = next((cutover.addresses[0] for cutover in cutovers if cutover.addresses), "it")
-        return (NOT_ADOPTED.replace(hint=f"send your users to {entry}, then: drkit adopt"),)
+        address = next((cutover.addresses[0] for cutover in cutovers if cutover.addresses), "it")
+        return (NOT_ADOPTED.replace(hint=f"send your users to {address}, then: drkit adopt"),)
+
     return (NOT_ADOPTED,)
 
 
-def manual_tasks(plan: RestorePlan, history: RestoreHistory, reissue: Sequence[str]) -> Iterator[Finding]:
-    """Yield what drkit cannot do, most urgent first. ``reissue`` has lines of the form ``WHAT: DETAIL``."""
-    if plan.request.is_rehearsal:  # nothing may be pointed at one
+def manual_tasks(plan: RestorePlan, history: RestoreHistory) -> Iterator[Finding]:
+    """Yield what drkit cannot do, most urgent first."""
+    if not plan.policies.succeeds_old_cluster:  # nothing may be pointed at a rehearsal
         return
-    results = history.results.values()
-    if records := [record for result in results if isinstance(result, UpdatedDns) for record in result.by_hand]:
+
+    records = [record for result in history.results_of(UpdatedDns) for record in result.by_hand]
+    if records:
         yield Finding(severity=Severity.CRITICAL, message=f"set these DNS records: {'; '.join(records)}")
-    details: dict[str, list[str]] = {}
-    for line in reissue:
-        what, _, detail = line.partition(": ")
-        details.setdefault(what, []).append(detail)
-    for what, texts in details.items():
-        yield Finding(severity=Severity.NOTE, message=f"update {what}: {'; '.join(texts)}".removesuffix(": "))
-    if old := [name for result in results if isinstance(result, FencedCluster) for name in result.powered_off]:
-        message = f"keep the old {', '.join(old)} powered off, and delete them once you do not need their disks"
+
+    for reminder in _merge_reminders(history):
+        yield Finding(severity=Severity.NOTE, message=f"update {reminder}")
+
+    fenced = [name for result in history.results_of(FencedCluster) for name in result.powered_off]
+    if fenced:
+        message = f"keep the old {', '.join(fenced)} powered off, and delete them once you do not need their disks"
         yield Finding(severity=Severity.NOTE, message=message)
-    servers = [result.server for result in results if isinstance(result, CreatedServer) and result.server.provider_id]
-    if names := ", ".join(f"{server.name} (id {server.provider_id.rpartition('/')[2]})" for server in servers):
+
+    created = []
+    for result in history.results_of(CreatedServer):
+        if result.server.provider_id:
+            _, _, number = result.server.provider_id.rpartition("/")  # such as hcloud://42
+            created.append(f"{result.server.name} (id {number})")
+    if created:
         yield Finding(
             severity=Severity.NOTE,
-            message=f"before you run hetzner-k3s, kube-hetzner or Terraform again, hand it {names}",
+            message=f"before you run hetzner-k3s, kube-hetzner or Terraform again, hand it {', '.join(created)}",
             hint="drkit runbook after-a-restore",
         )
+
+
+def _merge_reminders(history: RestoreHistory) -> list[Reminder]:
+    """Return one reminder for each thing to update, with the details from all steps."""
+    details: dict[str, list[str]] = {}
+    for message in history.entries_of(StepMessage):
+        if isinstance(message.value, Reminder):
+            details.setdefault(message.value.what, []).append(message.value.detail)
+
+    return [Reminder(what, "; ".join(dict.fromkeys(texts))) for what, texts in details.items()]

@@ -174,7 +174,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory) -> RestoreReport:
         notes=_texts(history, "note"),
         reissue=reissue,
         adoption=pending_adoption(plan, history) if finished else (),
-        manual_tasks=tuple(manual_tasks(plan, history, reissue)) if finished else (),
+        manual_tasks=tuple(manual_tasks(plan, history)) if finished else (),
         old_records=_old_records(history),
         steps=tuple(run.replace(critical=run.id in critical.steps) for run in done),
         aborted=tuple(run for run in runs if not run.completed),

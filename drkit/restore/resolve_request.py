@@ -1,6 +1,8 @@
 """Turning the selectors of a request into full names, and finding the point that has the selected items."""
 
 from __future__ import annotations
+from drkit.steps.policies import Operation
+from drkit.restore.undo_request import as_live_request, as_table_request, is_one_table
 
 import shlex
 from collections.abc import Iterator
@@ -15,76 +17,106 @@ from drkit.steps.request import RestoreRequest, parse_paths
 from drkit.vault.points.selection import SelectedSource
 
 
-def resolve_request(backups: Backups, request: RestoreRequest, *, with_removed: bool = False) -> RestoreRequest:
-    """Return the request with resolved selectors, or raise ``UsageError``.
+def resolve_request(backups: Backups, request: RestoreRequest) -> RestoreRequest:
+    """Return the request with full names in place of the user's short forms, or raise ``UsageError``.
 
-    Args:
-        with_removed: a namespace also implies the data that the request's time or point does not have.
+    For example, ``wiki/pages:uploads`` becomes the source ``volumes/wiki/pages`` and the path ``uploads``.
     """
     sources = known_sources(backups.catalog.points)
     request = request.replace(
         take=tuple((name, point) for text, point in request.take for name in expand_selector(text, sources)),
         give_up=tuple(name for text in request.give_up for name in expand_selector(text, sources)),
     )
-    resolved = [resolve_archived(text, sources, backups.config) for text in request.only]
-    implied = [prefix for selector in resolved for prefix in selector.implied]
-    if implied and not with_removed:
-        chosen = backups.select(request.replace(accept_data_loss=True), ()).chosen
-        implied = [prefix for prefix in implied if any(choice.source.name.startswith(prefix) for choice in chosen)]
-    only = tuple(dict.fromkeys((*(selector.name for selector in resolved), *implied)))
-    paths = parse_paths([*request.paths, *_selected_files(resolved)])
+    selectors = [resolve_archived(text, sources, backups.config) for text in request.only]
+
+    if request.operation is not Operation.UNDO:
+        return _with_selection(backups, request, selectors)
+    if request.new_name and is_one_table(selectors):
+        return as_table_request(request, selectors[0])
+    return as_live_request(_with_selection(backups, request, selectors))
+
+
+def _with_selection(backups: Backups, request: RestoreRequest, selectors: list[ResolvedSelector]) -> RestoreRequest:
+    # A namespace implies its volumes and databases. Without a search, only those count that the requested time has.
+    implied = [prefix for selector in selectors for prefix in selector.implied]
+    if implied and not request.policies.searches_for_deleted:
+        existing = [choice.source.name for choice in backups.select(request, ()).chosen]
+        implied = [prefix for prefix in implied if any(name.startswith(prefix) for name in existing)]
+
+    named = [selector.name for selector in selectors]
+    only = tuple(dict.fromkeys(named + implied))
+
+    paths = parse_paths([*request.paths, *_selected_files(selectors)])
     if paths and not (len(only) == 1 and find_kind(only[0]).restorer.has_paths(only[0])):
         raise UsageError("files need exactly one volume, and nothing else: volumes/NAMESPACE/CLAIM:PATH")
+
     return request.replace(only=only, paths=paths)
 
 
-def _selected_files(resolved: list[ResolvedSelector]) -> Iterator[str]:
-    for selector in resolved if any(selector.item for selector in resolved) else ():
+def _selected_files(selectors: list[ResolvedSelector]) -> Iterator[str]:
+    if not any(selector.item for selector in selectors):
+        return
+
+    for selector in selectors:
         restorer = find_kind(selector.name).restorer
-        name = f"{selector.name}:{selector.item}"
         if selector.item and not restorer.has_paths(selector.name):
+            name = f"{selector.name}:{selector.item}"
             hint = f"select all of {selector.name}"
             if isinstance(restorer, TableRestorer):
                 hint += f", or restore the table beside the live one: drkit undo {shlex.quote(name)} --as NEW_TABLE"
             raise UsageError(f"{name} cannot be restored without the rest of its source", hint)
+
         yield selector.item or "."
+
+
+def source_selectors(request: RestoreRequest) -> list[str]:
+    """Return what selects the source for each name in the request, such as ``manifests`` for ``manifests/shop``."""
+    return [find_kind(selector).restorer.source_selector(selector) for selector in request.only]
 
 
 def sources_with_items(request: RestoreRequest) -> list[str]:
     """Return the sources of which a resolved request selects only some objects or files."""
-    sources = {text: find_kind(text).restorer.source_selector(text) for text in request.only}
-    return sorted({source for text, source in sources.items() if request.paths or source != text})
+    selectors = zip(source_selectors(request), request.only, strict=True)
+    return sorted({source for source, selector in selectors if request.paths or source != selector})
 
 
 def require_items(backups: Backups, request: RestoreRequest) -> None:
     """Raise ``NoSuchPoint`` if the chosen backup does not have a selected item, and name the newest one that has."""
     for source in sources_with_items(request):
-        (choice,) = backups.select(request.replace(accept_data_loss=True), [source]).chosen
-        if isinstance(error := read_contents(backups, request, choice), NoSuchPoint):
-            others = (other for other in backups_of_source(backups, source) if other.point.id != choice.point.id)
-            having = (other for other in others if not isinstance(read_contents(backups, request, other), NoSuchPoint))
-            if last := next((other.point for other in having), None):
-                error.hint = f"the newest point that has it is of {format_timestamp(last.created)}: --point {last.id}"
-            raise error
+        (choice,) = backups.select(request, [source]).chosen
+        outcome = read_contents(backups, request, choice)
+        if not isinstance(outcome, NoSuchPoint):
+            continue
+
+        for other in backups_of_source(backups, source):
+            point = other.point
+            if point.id != choice.point.id and not isinstance(read_contents(backups, request, other), NoSuchPoint):
+                created = format_timestamp(point.created)
+                outcome.hint = f"the newest point that has it is of {created}: --point {point.id}"
+                break
+
+        raise outcome
 
 
 def backups_of_source(backups: Backups, source: str) -> list[SelectedSource]:
     """Return the backups of a source, newest first."""
-    points = backups.catalog.points
-    return [
-        SelectedSource(entry, point) for point in points for entry in point.restorable_sources if entry.name == source
-    ]
+    choices = []
+    for point in backups.catalog.points:
+        choices += [SelectedSource(entry, point) for entry in point.restorable_sources if entry.name == source]
+    return choices
 
 
 def read_contents(backups: Backups, request: RestoreRequest, choice: SelectedSource) -> Contents | NoSuchPoint:
     """Return the contents of the selected items in a backup, or the error that names a missing item."""
-    copies = backups.copies([choice])
+    archives = backups.copies([choice])
     restorer = kind_of(choice.source).restorer
+
+    def read() -> Contents:
+        return restorer.require_items(backups.vaults, archives[choice.source.name], request)
+
     try:
-        return copies.with_fallback(
-            lambda: restorer.require_items(backups.vaults, copies[choice.source.name], request), backups.warnings.append
-        )
+        return archives.with_fallback(read, backups.warnings.append)
     except NoSuchPoint as error:
-        if error.unreadable:  # this does not show that the item is missing
+        if error.unreadable:  # an archive that cannot be read does not show that the item is missing
             raise
         return error

@@ -1,6 +1,11 @@
 """``drkit restore``: start a restore, resume one, or preview either."""
 
 from __future__ import annotations
+import logging
+from drkit.restore.assess_plan import require_ready
+from drkit.restore.prepare import plan_restore, prepare
+from drkit.steps.policies import ExistingData, Operation
+from drkit.steps.plan_findings import PlanCode
 
 from drkit.common.errors import LossNotAccepted, PreflightFailed
 from drkit.common.findings import Finding
@@ -14,7 +19,7 @@ from drkit.restore.open_backups import Backups, open_backups
 from drkit.restore.planner import build_first_plan, build_plan
 from drkit.restore.previous_runs import find_resumable, read_previous
 from drkit.restore.report import PlanPreview, RestoreReport
-from drkit.restore.request_checks import check_given_up, check_restore_request
+from drkit.restore.request_checks import check_given_up, check_request
 from drkit.restore.resolve_request import require_items, resolve_request
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
@@ -23,7 +28,9 @@ from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.vault.site import Site
 
-_RECOVERY_HINT = "a source that is archived continuously loses least with a time just before the loss (--at)"
+_log = logging.getLogger(__name__)
+
+
 
 
 def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
@@ -33,17 +40,17 @@ def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Rep
         PreflightFailed, TargetNotEmpty: the restore was refused. Nothing was changed.
         DrkitError: a step failed, or a signal was received. The journal records the progress.
     """
-    check_restore_request(site.config, request)
-    backups = open_backups(site, request, reporter)
-    request = resolve_request(backups, request)
-    plan = build_first_plan(backups, request)
-    require_items(backups, request)
+    preparation = prepare(site, request, Operation.RESTORE, reporter)
+    backups = preparation.backups
+    plan = preparation.plan
     _approve(backups, plan, confirm)
-    with start_attempt(backups, request.target) as attempt:
+
+    with start_attempt(backups, plan.target) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = build_plan(backups, request)
+            plan = plan_restore(backups, plan.request)
             _approve(backups, plan, confirm)
+
         return attempt.execute(plan)
 
 
@@ -52,28 +59,29 @@ def resume(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Repo
     interrupted, plan = _find_interrupted(site.config, request)
     backups = _reopen_backups(site, request, interrupted, plan, reporter)
     check_given_up(plan)
-    # The plan's own takeover is confirmed already, and by now the new cluster may answer the health URLs.
+
+    # Only the new options are checked. The plan's own takeover is confirmed already, and by now it may be the new
+    # cluster that answers the health URLs.
     _confirm_consequences(site.config, plan, request, confirm)
+
     with start_attempt(backups, request.target, resumed=interrupted.restore_id) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
             # Only the recovery has run so far, so no other failure can have been accepted.
-            plan = build_plan(backups, plan.request.replace(accept_failures=False))
+            plan = plan_restore(backups, plan.request.replace(accept_failures=False))
             _approve(backups, plan, confirm)
-        if plan.request.is_undo:  # the live data may have changed since the last attempt saved it
-            live = LiveData(site, list_changes(backups, plan, interrupted.completed_steps))
-            return attempt.execute(plan, live.protect)
+
+        if plan.policies.swaps_live_data:  # the live data may have changed since the last attempt saved it
+            live_data = LiveData(site, list_changes(backups, plan, interrupted.completed_steps))
+            return attempt.execute(plan, live_data.protect)
+
         return attempt.execute(plan)
 
 
 def preview_restore(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
     """Return what ``restore`` would do. Of the target, only its databases and existing hosts are contacted."""
-    check_restore_request(site.config, request)
-    backups = open_backups(site, request, reporter)
-    request = resolve_request(backups, request)
-    plan = build_first_plan(backups, request)
-    require_items(backups, request)
-    return _preview(backups, plan)
+    preparation = prepare(site, request, Operation.RESTORE, reporter)
+    return _preview(preparation.backups, preparation.plan)
 
 
 def preview_resume(site: Site, request: RestoreRequest, reporter: Reporter) -> PlanPreview:
@@ -89,6 +97,7 @@ def _reopen_backups(
     """Stay with a locked copy: the user may have chosen it because the vaults cannot be trusted."""
     if not request.from_vault and plan.request.from_vault in site.config.copies:
         request = request.replace(from_vault=plan.request.from_vault)
+
     backups = open_backups(site, request, reporter)
     backups.add_recovered(interrupted.recovered_points)
     return backups
@@ -96,27 +105,37 @@ def _reopen_backups(
 
 def _preview(backups: Backups, plan: RestorePlan, *, resuming: bool = False) -> PlanPreview:
     check_given_up(plan)
+
     assessment = assess_plan(backups, plan, resuming=resuming)
-    errors = [*assessment.refusals, *(() if resuming else probe_target(backups, plan))]
-    refusals = {error.message: Finding.from_error(error) for error in errors}
-    plan = plan.replace(warnings=(*plan.warnings, *plan.risks, *assessment.warnings), risks=())
+    if not resuming:
+        assessment.refusals += probe_target(backups, plan)
+
+    # Several checks can run into the same error.
+    refusals = {error.message: Finding.from_error(error) for error in assessment.refusals}
+    plan = plan.with_findings(PlanCode.WARNING.findings(*plan.risks, *assessment.warnings))
     return PlanPreview(**dict(plan), refusals=tuple(refusals.values()))
 
 
 def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreSummary, RestorePlan]:
-    check_restore_request(config, request, resuming=True)
+    """Return the restore to continue, and its plan with the options that were given for this attempt."""
+    check_request(config, request, resuming=True)
+
     summary = find_resumable(read_previous(config, request.target, strict=True))
     if summary is None:
         raise PreflightFailed(
             f"no restore to {request.target} was interrupted on this machine", "start one without --resume"
         )
+    _log.info("continuing restore %s: it is the newest unfinished one to %s", summary.restore_id, request.target)
     plan = read_history(summary.path).plan
-    planned = [source.source for source in plan.sources]
-    request = request.replace(
-        give_up=tuple(name for text in request.give_up for name in expand_selector(text, planned))
-    )
-    if plan.is_provisional and plan.request.strict:  # it was not --strict that stopped the recovery
+
+    sources = [planned.source for planned in plan.sources]
+    given_up = tuple(name for text in request.give_up for name in expand_selector(text, sources))
+    request = request.replace(give_up=given_up)
+
+    # Accepting a loss usually lifts --strict, but it was not --strict that stopped the recovery.
+    if plan.is_provisional and plan.request.strict:
         request = request.replace(strict=True)
+
     return summary, plan.replace(request=plan.request.resumed_with(request))
 
 
@@ -125,21 +144,14 @@ def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
     _confirm_consequences(backups.config, plan, plan.request, confirm)
 
 
-def require_ready(backups: Backups, plan: RestorePlan) -> None:
-    """Raise the first reason to refuse a new plan."""
-    check_given_up(plan)
-    for refusal in assess_plan(backups, plan, preview=False).refusals:
-        if plan.is_provisional and isinstance(refusal, LossNotAccepted):  # a recovery may offer a later state
-            others = [other for other in assess_plan(backups, plan).refusals if other.message != refusal.message]
-            refusal.replace_message("\n".join(error.message for error in (refusal, *others)))
-            refusal.hint = "\n".join((*(other.hint for other in others), _RECOVERY_HINT, refusal.hint))
-        raise refusal
+
 
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:
-    if plan.request.is_undo:
+    if plan.policies.swaps_live_data:
         confirm(f"this continues the undo of {', '.join(plan.request.only)}, which overwrites the current data")
-    elif plan.overwrites and not plan.request.is_rehearsal:
+    elif plan.overwrites and plan.policies.existing_data is ExistingData.PROTECT:
         confirm(f"the backup of {', '.join(plan.overwrites)} overwrites the current data on {plan.target}")
+
     if plan.steps_of(Fence) and (consequence := check_takeover(given, config.health)):
         confirm(consequence)

@@ -18,7 +18,7 @@ def order_steps(draft: PlanDraft) -> tuple[Step, ...]:
     request = draft.request
     graph = _Graph(has_background=bool(phases[RestorePhase.BACKGROUND_DATA]))
     # A rehearsal gets no traffic, and changes nothing that belongs to the live cluster.
-    takes_over = draft.mode.is_rebuild and not request.is_rehearsal
+    takes_over = draft.mode.is_rebuild and draft.policies.succeeds_old_cluster
     fence = [Fence(old_is_dead=request.old_is_dead)] if takes_over else []
 
     # The old servers' names can be reused only once those servers are off.

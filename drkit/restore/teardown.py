@@ -15,6 +15,7 @@ from drkit.config.model import Config
 from drkit.providers import factory, naming
 from drkit.providers.base import Provider, ResourceResult
 from drkit.restore import old_cluster
+from drkit.cluster import health_urls
 from drkit.restore.fencing import Fence
 from drkit.restore.previous_runs import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target
@@ -56,7 +57,7 @@ def tear_down(site: Site, target: str, confirm: Confirm, reporter: Reporter) -> 
     provider = factory.create_provider(config, target, reporter)
     restore_id = summary.restore_id
     require_unused(config, provider, restore_id, lambda: read_points(site, reporter))
-    if not (summary.is_rehearsal or summary.removed):
+    if not (summary.expires or summary.removed):
         confirm(
             f"this deletes everything that restore {restore_id} created on {target}, including its servers and their"
             " disks, and reverts its changes to DNS and load balancer"
@@ -118,7 +119,7 @@ def _signs_of_use(
 ) -> Iterator[str]:
     summary = _find_summary(restore_id)
     # Health URLs do not matter here: during an outage, production still holds the only copy of its newest data.
-    if summary and summary.succeeded and not summary.is_rehearsal:
+    if summary and summary.succeeded and not summary.expires:
         yield "it finished, and its servers are running"
     if summary and UpdateDns(names=()).id in summary.completed_steps:  # volumes may load for hours after that
         yield "it has moved the traffic, and its servers are running"
@@ -127,7 +128,7 @@ def _signs_of_use(
         if server.name in servers and server.name.endswith(naming.short_id(restore_id)):
             yield f"cluster.servers lists its server {server.name}"
     addresses = frozenset[str]().union(*servers.values())
-    for answer in old_cluster.probe_health_urls(config.health):
+    for answer in health_urls.probe_health_urls(config.health):
         # Once the old cluster is fenced, an answer from a load balancer or CDN comes from this one.
         if answer.address in addresses or (summary and Fence().id in summary.completed_steps):
             yield f"{answer} answers"

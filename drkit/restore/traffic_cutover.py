@@ -19,6 +19,7 @@ from drkit.config.sections import DnsName
 from drkit.providers.base import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.providers.plugins import default_balancer
 from drkit.restore import old_cluster
+from drkit.cluster import health_urls
 from drkit.restore.fencing import CutoverStep, MovedTraffic
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft
@@ -77,7 +78,7 @@ class MoveBalancer(CutoverStep):
         if not call.context.config.health:
             return _NO_HEALTH_URL
         addresses = _ingress_addresses(call.context)
-        outages = (old_cluster.describe_outage(check, addresses) for check in call.context.config.health)
+        outages = (health_urls.describe_outage(check, addresses) for check in call.context.config.health)
         return next(filter(None, outages), "")
 
     def move_traffic(self, call: StepCall) -> MovedTraffic:
@@ -264,7 +265,7 @@ def _check_any_address(check: HealthUrl, addresses: Sequence[str]) -> str:
     """Return the errors from all addresses, or an empty string if the URL is healthy at any of them."""
     problems = []
     for address in addresses:
-        problem = old_cluster.check_health_url(check, address)
+        problem = health_urls.check_health_url(check, address)
         if not problem:
             return ""
         problems.append(problem)

@@ -1,6 +1,24 @@
-"""``drkit undo``: a restore into the live cluster that finds its own points, and saves what it overwrites."""
+"""``drkit undo``: a restore into the live cluster that finds its own points, and saves what it overwrites.
+
+Two rules make it safe to run in production:
+
+1. Nothing changes that the user has not seen. The changes are listed again once the target is locked, and a new one
+   needs a new approval.
+2. What is overwritten is first saved in a recovery point, unless ``--no-save`` is given. The result has the command
+   that brings it back.
+
+A single table needs neither rule, because it is created beside the live one in one transaction.
+"""
 
 from __future__ import annotations
+import logging
+from contextlib import ExitStack
+from datetime import datetime
+from drkit.interfaces.restorer import CreatedTable, RestoredTable
+from drkit.steps.policies import Operation
+from drkit.steps.executor import run_without_journal
+from drkit.steps.restore_summaries import restore_time
+from drkit.restore.undo_request import is_one_table
 
 from collections.abc import Callable, Iterator
 from itertools import takewhile
@@ -14,12 +32,12 @@ from drkit.restore.assess_plan import assess_plan
 from drkit.restore.attempt import start_attempt
 from drkit.restore.live_changes import LiveData, list_changes, removal_commands
 from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.planner import build_first_plan, build_plan
+from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, prepare, recovering
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.report import RestoreReport
 from drkit.restore.request_checks import check_options
 from drkit.restore.resolve_request import resolve_request
-from drkit.restore.run import require_ready
+from drkit.restore.assess_plan import require_ready
 from drkit.restore.undo_points import choose_points
 from drkit.sources.kinds import find_kind
 from drkit.sources.selectors import known_sources, resolve_archived
@@ -30,6 +48,8 @@ from drkit.target.live_objects import AlsoDeleted
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
 from drkit.vault.site import Site
+
+_log = logging.getLogger(__name__)
 
 
 class UndoPreview(Value):
@@ -48,101 +68,158 @@ class UndoResult(UndoPreview):
     """The command that brings back what was overwritten."""
     remove: tuple[str, ...] = ()
     """The commands that delete the objects that were created."""
+    table: RestoredTable | None = None
+    """The new table, if the request named one. There is no report then."""
 
 
 def undo(site: Site, request: RestoreRequest, approve: Callable[[UndoPreview], None], reporter: Reporter) -> UndoResult:
-    """Restore what ``request.only`` selects in its place. ``approve`` shows the changes, and raises to decline them."""
-    backups, plan, preview = _plan_undo(site, request, reporter)
-    if not (preview.changes or plan.is_provisional):
-        return UndoResult(**dict(preview))
-    approve(preview)
-    with start_attempt(backups, request.target) as attempt:
+    """Restore what ``request.only`` selects in its place, or beside it as ``request.new_name``.
+
+    The request needs no target. Only a table can go to another one than the live cluster.
+
+    Args:
+        approve: shows the changes, and raises to decline them. It may be called twice.
+    """
+    preparation = prepare(site, request, Operation.UNDO, reporter)
+    if preparation.request.table:
+        return _restore_table(preparation)
+
+    backups = preparation.backups
+    plan, first_preview = _compare_with_live(preparation)
+    if not first_preview.changes and not plan.is_provisional:
+        return UndoResult(**dict(first_preview))
+    approve(first_preview)
+
+    with start_attempt(backups, plan.target) as attempt:
         if plan.is_provisional:
             attempt.recover(plan)
-            plan = build_plan(backups, plan.request)
+            plan = plan_restore(backups, plan.request)
+
         # The cluster may have changed during the prompt or the recovery.
-        approved = preview
         preview = _preview(backups, plan)
-        if set(preview.changes) - set(approved.changes):
+        if set(preview.changes) - set(first_preview.changes):
             approve(preview)
-        live = LiveData(site, preview.changes)
-        report = attempt.execute(plan, live.protect)
+
+        live_data = LiveData(site, preview.changes)
+        report = attempt.execute(plan, live_data.protect)
+
+    # The lost data is in its place again, so the backups that reported its loss need no more attention.
     if report.verified and not request.new_name:
         settle_shrinkage(site, _with_undone_losses(backups, plan), reporter)
-    return UndoResult(**dict(preview), report=report, revert=live.revert, remove=(*removal_commands(preview.changes),))
+
+    removals = tuple(removal_commands(preview.changes))
+    return UndoResult(**dict(preview), report=report, revert=live_data.revert, remove=removals)
 
 
 def preview_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> UndoPreview:
     """Return what ``undo`` would ask to approve, or raise what it would raise."""
-    _, _, preview = _plan_undo(site, request, reporter)
+    preparation = prepare(site, request, Operation.UNDO, reporter)
+    if preparation.request.table:
+        return _preview_table(preparation.backups, preparation.plan)
+
+    _plan, preview = _compare_with_live(preparation)
     return preview
 
 
 def selects_table(site: Site, request: RestoreRequest) -> bool:
-    """Return whether a request names one table, which is a task for ``restore_table``."""
+    """Return whether a request names one table, for which ``undo`` needs a new name. This may read the catalog."""
     if len(request.only) != 1 or ":" not in request.only[0]:
         return False
-    selector = resolve_archived(request.only[0], known_sources(site.read_catalog().points), site.config)
-    return bool(selector.item) and isinstance(find_kind(selector.name).restorer, TableRestorer)
+
+    sources = known_sources(site.read_catalog().points)
+    return is_one_table([resolve_archived(request.only[0], sources, site.config)])
 
 
-def _plan_undo(site: Site, request: RestoreRequest, reporter: Reporter) -> tuple[Backups, RestorePlan, UndoPreview]:
-    check_options(request)
-    backups = open_backups(site, request, reporter)
-    request = resolve_request(backups, request, with_removed=True)
-    _check_selection(request)
-    plan = build_first_plan(backups, choose_points(backups, request))
+def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPreview]:
+    """Return the plan and its changes. If what the data belongs to was deleted too, the plan grows to include it."""
+    backups = preparation.backups
+    request = preparation.request
+    plan = preparation.plan
+
     try:
-        return backups, plan, _preview(backups, plan)
+        return plan, _preview(backups, plan)
     except AlsoDeleted as error:
         if request.paths or len(plan.sources) > 1:
             raise
+        _log.info("also restoring %s: the requested data needs it, and it was deleted too", error.selector)
         request = request.replace(only=(error.selector, *request.only))
-    plan = build_first_plan(backups, choose_points(backups, request))
-    return backups, plan, _preview(backups, plan)
+
+    plan = build_first_plan(backups, request)
+    return plan, _preview(backups, plan)
 
 
-def _check_selection(request: RestoreRequest) -> None:
-    for name in request.only:
-        if "/" not in name and (find_kind(name).name or find_kind(name.removesuffix("s")).name):
-            raise UsageError(
-                f"{name} selects an entire kind of source",
-                f"name one source from `drkit points show`; for a namespace of this name, use namespace/{name}",
-            )
-    first, *others = request.only
-    if request.new_name and (others or first.endswith("/") or not find_kind(first).restorer.restores_beside):
-        raise UsageError(
-            "--as needs one PostgreSQL database or table",
-            "copy objects and their data with: drkit restore --to here --only NAMESPACE --namespace OLD=NEW",
-        )
+
 
 
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:
     require_ready(backups, plan)
     changes = list_changes(backups, plan)
+
     assessment = assess_plan(backups, plan)
-    for refusal in assessment.refusals:
-        raise refusal
+    assessment.raise_first_refusal()
+
     warnings = (*plan.warnings, *assessment.recoveries, *_describe_earlier_saves(backups, plan))
     return UndoPreview(sources=plan.sources, changes=changes, warnings=warnings)
 
 
 def _describe_earlier_saves(backups: Backups, plan: RestorePlan) -> Iterator[str]:
     """Name what earlier undos have saved. After an interrupted one, this undo can save only what that left behind."""
-    restores = read_previous(backups.config, plan.target)
-    starts = [point_time(item.restore_id.upper()) for item in takewhile(lambda item: not item.finished, restores)]
-    since = min(filter(None, starts), default=None)
-    used = {source.source: source.point for source in plan.sources}
-    for point in (point for point in backups.catalog.points if point.summary.before_undo):
-        newer = [source.name for source in point.summary.sources if used.get(source.name, point.id) < point.id]
-        if newer and since and (point_time(point.id) or since) >= since:
+    interrupted_since = _start_of_interrupted_undos(backups, plan.target)
+    saves = [point for point in backups.catalog.points if point.summary.before_undo]
+
+    for point in saves:
+        from_earlier = _sources_from_before(plan, point)
+        newer = [source.name for source in point.summary.sources if source.name in from_earlier]
+        if not newer:
+            continue
+
+        saved_at = point_time(point.id)
+        if interrupted_since and (saved_at is None or saved_at >= interrupted_since):
             yield f"an earlier undo was interrupted; for the state from before it, revert with --point {point.id}"
-        elif newer:
+        else:
             yield f"not used: the newer copy of {', '.join(newer)} that an earlier undo saved in point {point.id}"
+
+
+def _start_of_interrupted_undos(backups: Backups, target: str) -> datetime | None:
+    """Return when the first run after the last finished one started; None if there is no such run."""
+    interrupted = takewhile(lambda summary: not summary.finished, read_previous(backups.config, target))
+    starts = [restore_time(summary.restore_id) for summary in interrupted]
+    return min((start for start in starts if start), default=None)
 
 
 def _with_undone_losses(backups: Backups, plan: RestorePlan) -> list[Point]:
     """Return the points that report the shrinkage of a source which the plan takes from an earlier time."""
-    used = {source.source: source.point for source in plan.sources}
-    points = backups.catalog.points
-    return [point for point in points if any(used.get(loss.source, point.id) < point.id for loss in point.shrinkage)]
+    return [
+        point
+        for point in backups.catalog.points
+        if any(loss.source in _sources_from_before(plan, point) for loss in point.shrinkage)
+    ]
+
+
+def _sources_from_before(plan: RestorePlan, point: Point) -> set[str]:
+    """Return the sources that the plan takes from an earlier point than this one. Ids sort by time."""
+    return {planned.source for planned in plan.sources if planned.point < point.id}
+
+
+def _restore_table(preparation: Preparation) -> UndoResult:
+    backups = preparation.backups
+    with recovering(preparation) as plan, ExitStack() as stack:
+        preview = _preview_table(backups, plan)
+        for warning in dict.fromkeys((*preview.warnings, *backups.warnings)):
+            backups.reporter.warn(warning)
+
+        context = backups.context(plan, stack)
+        run_without_journal(context)
+
+    (created,) = context.results_of(CreatedTable)
+    return UndoResult(**dict(preview), table=created.table)
+
+
+def _preview_table(backups: Backups, plan: RestorePlan) -> UndoPreview:
+    """Describe a table's restore without contacting its database, or raise the reason to refuse it."""
+    assessment = assess_plan(backups, plan)
+    assessment.raise_first_refusal()
+
+    request = plan.request
+    change = PlannedChange(f"create the table {request.new_name} from {request.table}, which stays as it is")
+    return UndoPreview(sources=plan.sources, changes=(change,), warnings=(*plan.warnings, *assessment.recoveries))

@@ -4,6 +4,10 @@ To add a step, derive a class from ``Step`` next to its subject, and add it to a
 """
 
 from __future__ import annotations
+from drkit.steps.policies import Policies
+from drkit.common.findings import Finding
+from drkit.steps.plan_findings import PlanCode, messages_of, with_code
+from drkit.steps.results import Reminder
 
 import shlex
 import threading
@@ -88,7 +92,7 @@ class Step(Value):
     retry_options: ClassVar[str] = ""
     """What a later restore of ``source`` needs, to replace what this step has left half done."""
     loads_source: ClassVar[bool] = False
-    """After this step, the target has one particular vault's copy of ``source``."""
+    """After this step, the target has ``source`` as one particular vault has stored it."""
     starts_pods: ClassVar[bool] = False
     """From this step on, the new cluster runs pods."""
 
@@ -122,7 +126,11 @@ class Step(Value):
 
     def is_only_for(self, sources: Collection[str], plan: RestorePlan) -> bool:
         """Return whether a restore that gives up these sources does not need this step."""
-        return self.can_be_given_up and all(name in sources for name in self.sources_at_stake(plan) or (self.source,))
+        if not self.can_be_given_up:
+            return False
+
+        served_sources = self.sources_at_stake(plan) or (self.source,)
+        return all(name in sources for name in served_sources)
 
     def is_skipped(self, context: RestoreContext) -> bool:
         """Return whether earlier steps have left this one nothing to do."""
@@ -141,7 +149,10 @@ class Step(Value):
         return [PlannedChange(f"replace {self.source}", overwrites=self.source)] if self.loads_source else []
 
     def stop_writers(self, call: StepCall, sources: Collection[str], *, saved: bool) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
-        """Keep applications from writing to what an undo overwrites. It asks before and after it has saved that."""
+        """Keep applications from writing to the sources that an undo overwrites, for the duration of the block.
+
+        The undo calls this before it saves the live data, and again afterwards with ``saved``.
+        """
         return nullcontext()
 
     @classmethod
@@ -182,16 +193,22 @@ def sort_steps(steps: Sequence[Step]) -> list[Step]:
     Raises:
         ValueError: an id is duplicate or unknown, or the dependencies have a cycle.
     """
-    by_id = {step.id: step for step in steps}
-    if duplicates := [name for name, count in Counter(step.id for step in steps).items() if count > 1]:
+    id_counts = Counter(step.id for step in steps)
+    duplicates = [step_id for step_id, count in id_counts.items() if count > 1]
+    if duplicates:
         raise ValueError(f"steps with the same id: {', '.join(sorted(duplicates))}")
-    earlier = {step.id: step.needs + step.awaits for step in steps}
-    if unknown := {need for needs in earlier.values() for need in needs} - by_id.keys():
+
+    by_id = {step.id: step for step in steps}
+    predecessors = {step.id: step.needs + step.awaits for step in steps}
+    unknown = set[str]().union(*predecessors.values()) - by_id.keys()
+    if unknown:
         raise ValueError(f"unknown dependencies: {', '.join(sorted(unknown))}")
+
     try:
-        return [by_id[name] for name in TopologicalSorter(earlier).static_order()]
+        return [by_id[step_id] for step_id in TopologicalSorter(predecessors).static_order()]
     except CycleError as error:
-        raise ValueError(f"dependency cycle: {', '.join(sorted(set(error.args[1])))}") from error
+        _message, cycle = error.args
+        raise ValueError(f"dependency cycle: {', '.join(sorted(set(cycle)))}") from error
 
 
 class RestorePlan(Value):
@@ -223,16 +240,45 @@ class RestorePlan(Value):
     """The sources that replace data which may be newer than the backup."""
     skipped: tuple[str, ...] = ()
     """The requested sources that no step can load. They count as unverified."""
-    warnings: tuple[str, ...] = ()
-    risks: tuple[str, ...] = ()
-    """Warnings that matter only before the restore, and stay out of its report."""
-    notes: tuple[str, ...] = ()
-    """Explanations for ``--plan`` that need no action."""
+    findings: tuple[Finding, ...] = ()
+    """The losses, warnings and notes, each with a ``PlanCode``."""
 
     @computed_field  # type: ignore[prop-decorator]  # mypy does not support it
     @property
     def target(self) -> str:
         return self.request.target
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def policies(self) -> Policies:
+        return self.request.policies
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return messages_of(self.findings, PlanCode.WARNING)
+
+    @property
+    def risks(self) -> tuple[str, ...]:
+        return messages_of(self.findings, PlanCode.RISK)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def notes(self) -> tuple[str, ...]:
+        return messages_of(self.findings, PlanCode.NOTE)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def losses(self) -> tuple[str, ...]:
+        """The reasons why the plan needs ``--accept-data-loss``."""
+        return messages_of(self.findings, PlanCode.GAP, PlanCode.LOSS)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def choices(self) -> tuple[str, ...]:
+        """How the user can avoid those losses."""
+        hints = [loss.hint for loss in with_code(self.findings, PlanCode.LOSS) if loss.hint]
+        return (*messages_of(self.findings, PlanCode.CHOICE), *hints)
 
     @property
     def all_machines(self) -> tuple[PlannedMachine, ...]:
@@ -241,7 +287,7 @@ class RestorePlan(Value):
     @property
     def takes_over(self) -> bool:
         """Whether the new cluster replaces the one that was backed up."""
-        return self.mode.is_rebuild and not self.request.is_rehearsal
+        return self.mode.is_rebuild and self.policies.succeeds_old_cluster
 
     @property
     def accepts_further_loss(self) -> bool:
@@ -257,17 +303,24 @@ class RestorePlan(Value):
 
     def can_resume_after(self, error: DrkitError) -> bool:
         """Return whether ``--resume`` can help. In a running cluster, these errors need another point or option."""
-        return self.mode is not RestoreMode.PARTIAL or not isinstance(error, NoSuchPoint | TargetNotEmpty | UsageError)
+        needs_other_request = isinstance(error, NoSuchPoint | TargetNotEmpty | UsageError)
+        return not (self.mode is RestoreMode.PARTIAL and needs_other_request)
 
     def steps_of(self, step_class: type[S]) -> list[S]:
         return [step for step in self.steps if isinstance(step, step_class)]
 
     def after(self, first: Sequence[Step]) -> RestorePlan:
         """Return the plan with steps in front of all others."""
-        needs = tuple(step.id for step in first)
-        return self.replace(steps=(*first, *(step.replace(needs=step.needs or needs) for step in self.steps)))
+        first_ids = tuple(step.id for step in first)
+        later = [step.replace(needs=step.needs or first_ids) for step in self.steps]
+        return self.replace(steps=(*first, *later))
+
+    def with_findings(self, findings: Iterable[Finding]) -> RestorePlan:
+        """Return the plan with further findings after its own."""
+        return self.replace(findings=(*self.findings, *findings))
 
     def point_of(self, source: str) -> str:
+        """Return the id of a source's recovery point, or ``LATEST`` if the plan does not read the source."""
         return next((planned.point for planned in self.sources if planned.source == source), LATEST)
 
 
@@ -280,7 +333,7 @@ class RestoreContext:
     vaults: Mapping[str, Vault]
     catalog: Catalog
     sources: SourceCopies
-    """The sources that the plan reads. Look one up each time: after a read error, another vault's copy is in use."""
+    """The sources that the plan reads. Look one up each time: after a read error, it comes from another vault."""
     topology: Mapping[str, Any]
     reporter: Reporter
     stack: ExitStack
@@ -299,6 +352,10 @@ class RestoreContext:
     @property
     def request(self) -> RestoreRequest:
         return self.plan.request
+
+    @property
+    def policies(self) -> Policies:
+        return self.plan.policies
 
     @property
     def target(self) -> Target:
@@ -331,20 +388,26 @@ class RestoreContext:
 
     def retry_command(self, source: str) -> str:
         """Return the command that restores one of the plan's sources into the cluster once it runs."""
-        point = self.plan.point_of(source)
-        time = "" if point == LATEST else f" --point {point}"
-        if self.sources[source].vault == RECOVERED:  # no vault lists such a point
-            time = f" --at {self.request.at.isoformat()}" if self.request.at else ""
-        if self.request.is_undo:
-            return self._undo_command(source) + time
+        time_option = self._time_option(source)
+        if self.policies.swaps_live_data:
+            return self._undo_command(source) + time_option
+
         renames = "".join(f" --namespace {old}={new}" for old, new in self.request.namespaces)
-        return f"drkit restore --to {self.plan.target}{time} --only {shlex.quote(source)}{renames}"
+        return f"drkit restore --to {self.plan.target}{time_option} --only {shlex.quote(source)}{renames}"
+
+    def _time_option(self, source: str) -> str:
+        if self.sources[source].vault == RECOVERED:  # no vault lists such a point, so --point would not find it
+            return f" --at {self.request.at.isoformat()}" if self.request.at else ""
+
+        point = self.plan.point_of(source)
+        return "" if point == LATEST else f" --point {point}"
 
     def _undo_command(self, source: str) -> str:
-        names = [f"{source}:{path}" for path in self.request.paths] or [source]
-        return shlex.join(
-            ["drkit", "undo", *names, *(("--as", self.request.new_name) if self.request.new_name else ())]
-        )
+        arguments = [f"{source}:{path}" for path in self.request.paths] or [source]
+        if self.request.new_name:
+            arguments += ["--as", self.request.new_name]
+
+        return shlex.join(["drkit", "undo", *arguments])
 
 
 @dataclass(kw_only=True)
@@ -381,9 +444,9 @@ class StepCall:
         """Add a note to the report."""
         self.record(StepMessage(step=self.step.id, message_type="note", value=text))
 
-    def reissue(self, text: str) -> None:
-        """Report an external credential or setting that the user has to reissue or update."""
-        self.record(StepMessage(step=self.step.id, message_type="reissue", value=text))
+    def reissue(self, what: str, detail: str = "") -> None:
+        """Report an external credential or setting that the user has to update. The report groups them by ``what``."""
+        self.record(StepMessage(step=self.step.id, message_type="reissue", value=Reminder(what, detail)))
 
     def record_old_dns(self, record: OldDnsRecord) -> None:
         """Record a DNS record before changing it, for rollback. The first call per name and type wins."""

@@ -4,6 +4,7 @@ If an archive is unreadable, the preflight or the step is repeated with another 
 """
 
 from __future__ import annotations
+from drkit.steps.results import StepMessage
 
 import threading
 from collections import Counter
@@ -218,6 +219,31 @@ class PlanExecutor:
             self._unrecorded_warnings.append(message)  # there is no journal yet during the preflight
 
 
+def run_without_journal(context: RestoreContext) -> None:
+    """Run a plan whose steps take effect completely or not at all, and put their results into the context.
+
+    Transient errors are not retried: such a step cannot recognize that its earlier run has succeeded after all.
+    """
+    for step in context.plan.steps:
+        call = unrecorded_call(step, context)
+        with context.reporter.task(step.id) as call.task:
+            result = context.sources.with_fallback(partial(step.run, call), context.reporter.warn)
+
+        context.results = {**context.results, step.id: result or StepResult()}
+
+
+def unrecorded_call(step: Step, context: RestoreContext) -> StepCall:
+    """Return a call whose messages go straight to the user, for work outside a journal."""
+
+    def report(message: StepMessage) -> None:
+        if message.message_type == "warning":
+            context.reporter.warn(str(message.value))
+        else:
+            context.reporter.note(str(message.value))
+
+    return StepCall(step=step, context=context, is_retry=False, task=NullTask(), record=report)
+
+
 def _error_message(error: BaseException) -> str:
     return error.message if isinstance(error, DrkitError) else type(error).__name__
 
@@ -228,13 +254,18 @@ def combine_errors(errors: Mapping[str, BaseException]) -> BaseException:
     An unexpected exception is returned as it is. Otherwise the first permanent error determines the class, and
     therefore the exit code.
     """
-    unexpected = [error for error in errors.values() if not isinstance(error, DrkitError)]
-    if unexpected:
-        return unexpected[0]
-    expected = {step: error for step, error in errors.items() if isinstance(error, DrkitError)}
-    first = min(expected.values(), key=lambda error: error.transient)
-    # Modify the error in place, because some classes carry additional attributes.
-    first.hint = "\n".join(dict.fromkeys(line for error in expected.values() for line in error.hint.splitlines()))
-    first.message = "\n".join(f"{step}: {error.message}" for step, error in expected.items())
-    first.args = (first.message,)
-    return first
+    expected: dict[str, DrkitError] = {}
+    for step_id, error in errors.items():
+        if not isinstance(error, DrkitError):
+            return error
+        expected[step_id] = error
+
+    messages = [f"{step_id}: {error.message}" for step_id, error in expected.items()]
+    hint_lines = [line for error in expected.values() for line in error.hint.splitlines()]
+
+    # One of the errors is changed in place, because some classes carry additional attributes.
+    combined = min(expected.values(), key=lambda error: error.transient)
+    combined.replace_message("\n".join(messages))
+    combined.hint = "\n".join(dict.fromkeys(hint_lines))
+    combined.explains_resume = any(error.explains_resume for error in expected.values())
+    return combined

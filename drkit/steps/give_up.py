@@ -68,7 +68,7 @@ def run_or_give_up(call: StepCall, run: Callable[[], StepResult]) -> StepResult:
             return _give_up(call, error.message, error.hint if isinstance(error, PrerequisiteRefused) else "")
         error.hint = "\n".join(filter(None, (error.hint, _hint(call, error))))
         if isinstance(error, SourceFailed) and not error.transient:  # exit code 3 is for a restore that has ended
-            raise RestoreFailed(error.message, error.hint) from error
+            raise RestoreFailed(error.message, error.hint, explains_resume=error.explains_resume) from error
         raise
 
 

@@ -1,6 +1,9 @@
 """A plan in the making. Each restorer adds its steps to phases, and ``drkit.restore.step_order`` orders those."""
 
 from __future__ import annotations
+from drkit.steps.policies import Policies
+from drkit.common.findings import Finding
+from drkit.steps.plan_findings import PlanCode
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
@@ -83,10 +86,12 @@ class PlanDraft:
     """The storage that has no backup, and is empty when its workloads resume."""
     overwrites: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    risks: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     _shared: dict[object, Any] = field(default_factory=dict, init=False)
+
+    @property
+    def policies(self) -> Policies:
+        return self.request.policies
 
     @property
     def target(self) -> Target:
@@ -110,8 +115,17 @@ class PlanDraft:
             self.used_sources.append(step.source)
         return step.id
 
-    def warn(self, text: str) -> None:
-        self.warnings.append(text)
+    def warn(self, *messages: str) -> None:
+        """Add warnings, which are shown before the restore and kept in its report."""
+        self.findings += PlanCode.WARNING.findings(*messages)
+
+    def warn_of_risk(self, message: str) -> None:
+        """Add a warning that matters only before the restore."""
+        self.findings += PlanCode.RISK.findings(message)
+
+    def note(self, message: str) -> None:
+        """Add an explanation for ``--plan`` that needs no action."""
+        self.findings += PlanCode.NOTE.findings(message)
 
     def skip(self, source: str, reason: str) -> None:
         """Leave out a requested source."""
@@ -127,7 +141,7 @@ class PlanDraft:
     def require_own_namespace(self, namespace: str) -> None:
         """Raise ``UsageError`` if a rehearsal would write to this namespace of the live cluster."""
         is_renamed = namespace in dict(self.request.namespaces)
-        if self.request.is_rehearsal and self.mode is RestoreMode.PARTIAL and not is_renamed:
+        if self.policies.isolates_workloads and self.mode is RestoreMode.PARTIAL and not is_renamed:
             raise UsageError(
                 f"a partial rehearsal runs in the live cluster and needs new namespaces: --namespace {namespace}=NEW"
             )

@@ -1,6 +1,7 @@
 """What the user requests of a restore."""
 
 from __future__ import annotations
+from drkit.steps.policies import Operation, Policies, decide_policies
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ class RestoreRequest(Value):
     # Ignoring an option that this version does not know would resume a different restore.
     model_config = ConfigDict(extra="forbid", populate_by_name=True)
 
+    operation: Operation = Operation.RESTORE
     target: str = ""
     replace_servers: Annotated[bool, Field(alias="replace")] = False
     """Power off the old servers first, and give their names to the new ones."""
@@ -85,18 +87,20 @@ class RestoreRequest(Value):
     """The sources to go on without. Unlike with ``only``, their workloads stay suspended."""
     strict: bool = False
     """Fail if a server refuses any part of a source."""
-    is_undo: bool = False
-    """Replace what the live cluster and its databases have now."""
+    table: str = ""
+    """The one table to restore, as in SQL. It comes from a selector such as ``database/shop:public.orders``."""
+    where: str = ""
+    """An SQL condition that selects rows of that table."""
     new_name: str = ""
-    """The name under which an undo restores its one source beside the live one."""
+    """The name under which an undo restores its one database or table beside the live one."""
     no_save: bool = False
     """An undo does not save what it overwrites."""
     is_revert: bool = False
     """An undo returns to what an earlier one has saved, so it also removes the files that were added since."""
 
     @property
-    def is_rehearsal(self) -> bool:
-        return self.expires is not None
+    def policies(self) -> Policies:
+        return decide_policies(self.operation, expires=self.expires is not None)
 
     @property
     def has_plan_options(self) -> bool:
@@ -117,7 +121,9 @@ class RestoreRequest(Value):
 
     def target_in(self, config: Config) -> Target:
         """Return the target's settings. An undo writes to what is backed up, whatever ``targets`` has."""
-        return config.live_target if self.is_undo else config.all_targets[self.target]
+        if self.policies.swaps_live_data:
+            return config.live_target
+        return config.all_targets[self.target]
 
     def renamed(self, name: Ref) -> Ref:
         """Return the name that an object of the backup gets in the target."""
@@ -137,7 +143,7 @@ class RestoreRequest(Value):
 
 @dataclass(frozen=True, kw_only=True)
 class TableRequest:
-    """The options ``--table``, ``--as`` and ``--where``. Names are written as in SQL."""
+    """A table of the backup, the name that it gets, and a condition for its rows. All are written as in SQL."""
 
     table: str
     new_name: str
@@ -149,5 +155,6 @@ def parse_paths(options: Sequence[str]) -> tuple[str, ...]:
     for option in options:
         if not option or ".." in option.split("/"):
             raise UsageError(f"--path {option}: expected a path inside the volume, such as invoices/2026")
+
     paths = {Path(printable_name(option).lstrip("/")) for option in options}
     return tuple(sorted(str(path) for path in paths if paths.isdisjoint(path.parents)))

@@ -51,12 +51,13 @@ class StatusEntry(Value):
     """The monotonic seconds since the attempt started."""
     error: str = ""
     stalled: bool = False
+    """The step was canceled because it made no progress."""
     result: StoredResult | None = None
     unrestored: tuple[UnrestoredItem, ...] = ()
 
 
 class CopiesEntry(Value):
-    """The vault whose copy is in use, for each source."""
+    """The vault from which each source is read. A new entry follows each fallback to another vault."""
 
     entry: Literal["copies"] = "copies"
     copies: dict[str, str]
@@ -100,12 +101,18 @@ class RestoreHistory:
         """The results of the completed steps, by step id."""
         return {entry.step: entry.result for entry in self.entries_of(StatusEntry) if entry.result}
 
+    def results_of(self, result_class: type[E]) -> list[E]:
+        return [result for result in self.results.values() if isinstance(result, result_class)]
+
     @property
     def copies(self) -> dict[str, str]:
-        return next((entry.copies for entry in reversed(self.entries_of(CopiesEntry))), {})
+        """The vault from which each source was last read."""
+        entries = self.entries_of(CopiesEntry)
+        return entries[-1].copies if entries else {}
 
     @property
     def locked_copies(self) -> dict[str, str]:
+        """The locked copy for each source that any attempt has read from one."""
         return {name: copy for entry in self.entries_of(CopiesEntry) for name, copy in entry.locked_copies.items()}
 
 

@@ -88,8 +88,9 @@ class RestoreSummary:
         return self.path.stem
 
     @property
-    def is_rehearsal(self) -> bool:
-        return self.plan.request.expires is not None
+    def expires(self) -> datetime | None:
+        """When a rehearsal is due for removal; None for a restore that is meant to stay."""
+        return self.plan.request.expires
 
     @property
     def finished(self) -> bool:
@@ -111,8 +112,10 @@ class RestoreSummary:
     @property
     def point_ids(self) -> set[str]:
         """The recovery points that ``--resume`` needs."""
-        planned = () if self.plan.is_provisional else self.plan.sources
-        return {*self.recovered_points, *(source.point for source in planned)}
+        point_ids = set(self.recovered_points)
+        if not self.plan.is_provisional:  # a provisional plan chooses its points again after the recovery
+            point_ids.update(source.point for source in self.plan.sources)
+        return point_ids
 
 
 def journal_paths(target: str = "") -> list[Path]:
@@ -128,7 +131,7 @@ def read_entries(path: Path, declared: Any) -> tuple[Any, ...]:
     except ValueError as error:
         raise PreflightFailed(
             f"cannot read the journal of restore {path.stem}: another version of drkit wrote it",
-            "use that version, or start a new restore without --resume",
+            "use that version, or start a new restore without --resume", explains_resume=True,
         ) from error
 
 
@@ -138,12 +141,14 @@ def read_summary(path: Path) -> RestoreSummary | None:
     plans = [entry.plan for entry in entries if entry.plan]
     if not plans:
         return None
+
+    results = [entry.result for entry in entries if entry.result]
     return RestoreSummary(
         path=path,
         plan=plans[-1],
         statuses=frozenset(entry.status for entry in entries if entry.status),
         completed_steps=frozenset(entry.step for entry in entries if entry.status == RunStatus.DONE),
-        recovered_points=tuple(point for entry in entries if entry.result for point in entry.result.recovered_points),
+        recovered_points=tuple(point for result in results for point in result.recovered_points),
     )
 
 
@@ -157,5 +162,16 @@ def read_summaries(paths: Iterable[Path]) -> Iterator[RestoreSummary]:
 
 def points_in_use(since: datetime) -> frozenset[str]:
     """Return the ids of the recovery points that unfinished restores started after ``since`` still need."""
-    paths = (path for path in journal_paths()[:_SCANNED_JOURNALS] if (point_time(path.stem.upper()) or since) > since)
-    return frozenset(point for summary in read_summaries(paths) if not summary.finished for point in summary.point_ids)
+    recent_paths = []
+    for path in journal_paths()[:_SCANNED_JOURNALS]:
+        started = restore_time(path.stem)
+        if started and started > since:
+            recent_paths.append(path)
+
+    unfinished = [summary for summary in read_summaries(recent_paths) if not summary.finished]
+    return frozenset(point for summary in unfinished for point in summary.point_ids)
+
+
+def restore_time(restore_id: str) -> datetime | None:
+    """Return when a restore started, or None for a malformed id. The id is like a point's, but in lower case."""
+    return point_time(restore_id.upper())

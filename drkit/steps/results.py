@@ -64,7 +64,19 @@ class OldDnsRecord:
     values: tuple[str, ...]
 
     def __str__(self) -> str:
-        return " ".join((self.name, self.type, *(self.values or ("(did not exist)",))))
+        values = " ".join(self.values) or "(did not exist)"
+        return f"{self.name} {self.type} {values}"
+
+
+@dataclass(frozen=True)
+class Reminder:
+    """Something outside the cluster that the user has to update, such as "every kubeconfig", and why."""
+
+    what: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.detail}" if self.detail else self.what
 
 
 class StepMessage(Value):
@@ -73,7 +85,7 @@ class StepMessage(Value):
     entry: Literal["message"] = "message"
     step: str
     message_type: Literal["warning", "note", "reissue", "old-record"]
-    value: str | OldDnsRecord
+    value: str | OldDnsRecord | Reminder
 
 
 def dump_with_class(value: Value) -> dict[str, Any]:
@@ -85,6 +97,7 @@ def load_with_class(document: object) -> object:
     """Return the value that ``dump_with_class`` wrote. This imports a module, so the document must be drkit's own."""
     if not isinstance(document, dict):
         return document
+
     try:
         return from_document(resolve_name(document["class"]), document)
     except (KeyError, ImportError, AttributeError) as error:

@@ -134,11 +134,11 @@ class TargetMachines:
         plan = self._context.plan
         configured = self._context.target.servers
         has_addresses = any(isinstance(server, Server) and server.address for server in configured)
-        if has_addresses or not self._creates_servers or plan.request.is_rehearsal:
+        if has_addresses or not self._creates_servers or plan.policies.isolates_workloads:
             return {}
         restores = (item for item in read_summaries(journal_paths(plan.target)) if item.plan.cluster == plan.cluster)
         last = next((item for item in restores if item.plan.machines and not item.destroyed), None)
-        if last is None or last.is_rehearsal or not last.succeeded:
+        if last is None or last.expires or not last.succeeded:
             return {}
         return {result.node.name: result.server for result in CreatedServer.all_of(read_history(last.path)).values()}
 

@@ -72,5 +72,5 @@ def _is_expired(namespace: Object, now: datetime) -> bool:
     metadata = namespace["metadata"]
     labels = metadata.get("labels") or {}
     expires = labels.get(EXPIRES_LABEL, "")
-    is_rehearsal = bool(labels.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
-    return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
+    has_expiry = bool(labels.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
+    return has_expiry and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata

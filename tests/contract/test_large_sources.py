@@ -95,7 +95,7 @@ def test_large_source_comes_back(world: EveryKind, kind: str, size: Callable[[],
 
     mistake = incompressible(size(), seed=1)
     content.write(mistake)
-    request = RestoreRequest(target=LIVE_TARGET, is_undo=True, only=(selector,))
+    request = RestoreRequest(only=(selector,))
     undone = undo(world.site, request, print, PlainReporter())
     assert digest(content.read()) == digest(original)
 

@@ -1,4 +1,4 @@
-"""The owner of a database attacks ``restore-table --table``, which a superuser runs on the live server."""
+"""The owner of a database attacks the restore of a single table, which a superuser runs on the live server."""
 
 from __future__ import annotations
 

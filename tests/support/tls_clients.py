@@ -27,7 +27,7 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
     from drkit.config.copy_section import CopyConfig
     from drkit.drill.probes.client import create_tls_context
     from drkit.providers.hetzner.cloud_api import HetznerApi
-    from drkit.restore import old_cluster
+    from drkit.cluster import health_urls
     from drkit.service.monitor.alerts import Notification
     from drkit.service.monitor.notifier import AppriseServices, PingClient
     from drkit.sources.k3s.network import tailscale
@@ -54,7 +54,7 @@ def create_clients(address: str, pinned: bytes) -> dict[str, Callable[[], object
         ),
         "ping": lambda: PingClient().ping(f"{url}/ping", "success"),
         "tailscale": lambda: tailscale._request("GET", "tailscale"),
-        "health": lambda: old_cluster._fetch_status(f"{url}/health", host),
+        "health": lambda: health_urls._fetch_status(f"{url}/health", host),
         "metrics": lambda: push_to_gateway(url, "drkit", CollectorRegistry()),
         "probe": probe,
         "child": lambda: process.run(["curl", "-sS", f"{url}/child"], deadline=60).stderr,

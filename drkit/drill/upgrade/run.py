@@ -123,7 +123,7 @@ def _removing_servers(site: Site, request: UpgradeRequest, reporter: Reporter) -
         try:
             yield leftovers
         except DrkitError as error:
-            if "--resume" in error.hint and not request.keep:
+            if error.explains_resume and not request.keep:
                 error.hint = "run the command again; --keep leaves the servers for a closer look"
             raise
         finally:

@@ -32,7 +32,7 @@ from drkit.drill.scenario_model import (
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
-from drkit.restore.old_cluster import check_health_url
+from drkit.cluster.health_urls import check_health_url
 
 NOT_READY = "not ready"
 NOT_PROBED = "not probed"

@@ -20,7 +20,7 @@ from drkit.drill.faults.revert_watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import is_disposable
-from drkit.restore.old_cluster import check_health_url
+from drkit.cluster.health_urls import check_health_url
 from drkit.service.monitor import prometheus
 from drkit.setup.discover import probe_url
 

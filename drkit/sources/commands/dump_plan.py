@@ -55,7 +55,7 @@ def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
     elif static := [str(claim) for claim in claims if old.has_no_replacement(claim)]:
         draft.skip(source.name, f"nothing provisions a replacement for the volume of {static[0]}")
         draft.empty += static
-    elif request.is_rehearsal and not _preset(source).name:
+    elif request.policies.isolates_workloads and not _preset(source).name:
         draft.skip(source.name, "in a rehearsal, its restore command could write to a live system")
     else:
         may_use_old_volume = any(claim.namespace == workload.namespace for claim in old.reused)
@@ -67,7 +67,7 @@ def _plan_dump(draft: PlanDraft, source: SourceEntry) -> None:
 def _add_load(draft: PlanDraft, phase: RestorePhase, source: SourceEntry, workload: Ref) -> None:
     draft.pending.workloads.append(workload)
     draft.pending.dumps.append(source.name)
-    if draft.request.is_undo:
+    if draft.policies.swaps_live_data:
         draft.pending.offline_sources.append(source.name)
     draft.pending.claims += [Ref(workload.namespace, name) for name in CommandDetails.of(source).claims]
     draft.pending.services += [Ref(workload.namespace, name) for name in CommandDetails.of(source).services]

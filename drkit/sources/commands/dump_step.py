@@ -134,7 +134,7 @@ class LoadDump(Step):
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
             api.delete(path, uid=pod.pod["metadata"]["uid"])
-            if plan.request.is_undo:  # a backup may follow at once, and needs the pod
+            if plan.policies.swaps_live_data:  # a backup may follow at once, and needs the pod
                 try:
                     self._start_workload(api, entry, call)
                 except SourceFailed as error:

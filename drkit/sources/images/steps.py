@@ -49,7 +49,7 @@ class ImageRestorer(Restorer):
     def plan(self, draft: PlanDraft) -> None:
         for source in draft.of_kind(IMAGES):
             details = ImageDetails.of(source)
-            draft.warnings += _describe_needed_registries(details)
+            draft.warn(*_describe_needed_registries(details))
             if not details.saved:
                 continue
             if draft.mode.is_rebuild:

@@ -69,7 +69,7 @@ class VolumeRestorer(Restorer):
 def require_workload_copy(draft: PlanDraft, source: SourceEntry) -> None:
     """Raise ``UsageError`` if a rehearsal in the live cluster would load a source into the live workload."""
     namespace = source.name.split("/")[1]
-    if draft.request.is_rehearsal and not draft.mode.is_rebuild and namespace not in selected_namespaces(draft.request):
+    if draft.policies.isolates_workloads and not draft.mode.is_rebuild and namespace not in selected_namespaces(draft.request):
         raise UsageError(f"a rehearsal of {source.name} needs a copy of its workload: add --only manifests/{namespace}")
 
 
@@ -98,7 +98,7 @@ def _plan_files(draft: PlanDraft, source: SourceEntry, claim: Ref, old: OldVolum
     phase = RestorePhase.OLD_STORAGE_DATA if survivor else RestorePhase.DATA
     if not draft.mode.is_rebuild or (survivor and request.volumes == FROM_BACKUP):
         draft.add(phase, MergeFiles(source=source.name, claim=claim, paths=request.paths))
-        if request.is_undo and not request.paths:
+        if request.policies.swaps_live_data and not request.paths:
             draft.pending.offline_sources.append(source.name)
         if request.volumes == FROM_BACKUP:
             draft.overwrites.append(source.name)

@@ -6,6 +6,7 @@ volumes that shared a node stay together.
 """
 
 from __future__ import annotations
+from drkit.steps.policies import ExistingData
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -198,7 +199,7 @@ class MergeFiles(_ClaimStep):
     def run(self, call: StepCall) -> StepResult:
         request = call.context.request
         # A rehearsal's namespace is its own, and an undo has saved the volume.
-        prefer = FROM_BACKUP if request.is_rehearsal or request.is_undo else request.volumes
+        prefer = request.volumes if request.policies.existing_data is ExistingData.PROTECT else FROM_BACKUP
         with self.open_claim(call) as directory:
             restored = self.run_agent(
                 call,

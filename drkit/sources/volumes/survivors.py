@@ -44,7 +44,7 @@ class OldVolumes:
         return claim in self.replaced and not _is_replaceable(self.replaced[claim])
 
     def _should_reuse(self, claim: Ref, volume: NetworkVolume) -> bool:
-        is_copy = self._request.is_rehearsal or is_disposable(self._target.provider)
+        is_copy = not self._draft.policies.succeeds_old_cluster or is_disposable(self._target.provider)
         if is_copy or any(name in volume.driver for name in NODE_STORAGE):
             return False
         has_dumps = any(name.startswith(f"database/{volume.cnpg}/") for name in self._draft.selected)

@@ -83,16 +83,12 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
             raise UsageError("nothing was chosen", "name what to restore, or choose a target to restore everything")
         site = call.site()
         request = RestoreRequest(target=self.target, only=(self.name,) * bool(self.name), at=self.at, point=self.point)
-        table = None
         if selects_table(site, request):
-            table = TableRequest(table="", new_name=new_table_name(self.name, self.at or SystemClock().now()))
-        planned = PlannedRestore(command=format_command(self._arguments(table), call.file))
+            request = request.replace(new_name=new_table_name(self.name, self.at or SystemClock().now()))
+        planned = PlannedRestore(command=format_command(self._arguments(request.new_name), call.file))
         try:
-            if table:
-                return _with_changes(planned, preview_table(site, request, table, call.reporter))
-            if not self.target:
-                undo = request.replace(target=LIVE_TARGET, is_undo=True)
-                return _with_changes(planned, preview_undo(site, undo, call.reporter))
+            if request.new_name or not self.target:
+                return _with_changes(planned, preview_undo(site, request, call.reporter))
             plan = preview_restore(site, request, call.reporter)
         except DrkitError as error:  # the command may work on the user's machine, which has other permissions
             return planned.replace(refusals=(Finding.from_error(error),))
@@ -100,17 +96,19 @@ class PlanRestore(ConsoleRequest[PlannedRestore]):
         warnings = (*plan.warnings, *plan.notes)
         return planned.replace(sources=plan.sources, steps=steps, warnings=warnings, refusals=plan.refusals)
 
-    def _arguments(self, table: TableRequest | None) -> list[str]:
+    def _arguments(self, new_table: str) -> list[str]:
         if any(text.startswith("-") or printable(text) != text for text in (self.name, self.point, self.target)):
             raise UsageError("a name starts with a dash or has control characters", "choose the item under Browse")
+
+        uses_restore = bool(self.target) and not new_table
         options = {
             "--to": self.target,
-            "--only": self.name if self.target else "",
-            "--as": table.new_name if table else "",
+            "--only": self.name if uses_restore else "",
+            "--as": new_table,
             "--at": format_timestamp(self.at) if self.at else "",
             "--point": "" if self.point == LATEST else self.point,
         }
-        command = ["restore-table" if table else "restore"] if self.target else ["undo", self.name]
+        command = ["restore"] if uses_restore else ["undo", self.name]
         return [*command, *(word for option, value in options.items() if value for word in (option, value))]
 
 

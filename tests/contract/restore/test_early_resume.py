@@ -86,7 +86,7 @@ class Rebuild:
         """The workload that serves the health URL, and whether that can be requested without the load balancer."""
         self.started: set[str] = set()
         self.runner: StepRunner
-        patch.setattr("drkit.restore.old_cluster._fetch_status", self._status)
+        patch.setattr("drkit.cluster.health_urls._fetch_status", self._status)
         patch.setattr("drkit.restore.traffic_cutover._ingress_addresses", lambda _: ("192.0.2.1",))
         patch.setattr("drkit.restore.traffic_cutover._HEALTHY_SECONDS", 0.01)
         patch.setattr("drkit.steps.early_start.ASK_AGAIN_SECONDS", 0.0)

@@ -1,6 +1,7 @@
 """TCP services under ``health``: a restore, the fence and a drill all require the banner."""
 
 from __future__ import annotations
+from drkit.cluster import health_urls
 
 import asyncio
 import socket
@@ -22,7 +23,7 @@ from drkit.drill.probes.client import RequestFailed, TunnelAddresses
 from drkit.drill.scenario_model import HttpProbeSpec
 from drkit.drill.snapshot import ClusterSnapshot
 from drkit.restore import old_cluster
-from drkit.restore.old_cluster import check_health_url, describe_outage, probe_health_urls
+from drkit.cluster.health_urls import check_health_url, describe_outage, probe_health_urls
 from drkit_lab.workload.artifacts import generate_certificate
 
 GREETING = b"220 mail.example ESMTP\r\n"
@@ -131,7 +132,7 @@ def test_checks_that_could_mislead_are_refused(entry: dict[str, Any]) -> None:
 @pytest.mark.timeout(10)
 def test_silent_nodes_of_a_large_cluster_time_out_together(monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind a load balancer, a firewall usually drops the connections to the nodes."""
-    monkeypatch.setattr(old_cluster, "_HTTP_SECONDS", 0.2)
+    monkeypatch.setattr(health_urls, "_HTTP_SECONDS", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         check = HealthUrl(url=f"tcp://mail.example:{silent.getsockname()[1]}", expect="220 ")
         assert not describe_outage(check, ["127.0.0.1"] * 150)

@@ -19,7 +19,7 @@ from drkit.config.health_section import HealthUrl
 from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer
 from drkit.restore import teardown
 from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
-from drkit.restore.old_cluster import check_health_url
+from drkit.cluster.health_urls import check_health_url
 from drkit.restore.traffic_cutover import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus

@@ -57,7 +57,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         assert result.endswith(f"; state of {format_timestamp(good)} from the WAL; row counts match the backup")
         assert shop.restored() == ["good"]
         site.run(
-            "restore-table", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat()
+            "undo", "database/shop:notes", "--as", "back", "--at", good.isoformat()
         )
         assert shop.sql("select array_agg(note) from back") == ["good"]
         shop.write("last")

@@ -20,7 +20,9 @@ def test_commands(site: Site, database: Callable[..., str], absent_database: Cal
     partial = site.run("restore", "--to", "spare", "--resume", "--allow-data-loss", expect=3)
     assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
     assert "rows of public.odd" in partial.out
-    table = ("restore-table", "--only", "database/shop", "--table", "public.invoice")
+    table = ("undo", "database/shop:public.invoice")
+    for option in (("--where", "customer = 7"), ("--to", "spare")):
+        assert "need one table" in site.run("undo", "database/shop", *option, "--confirm", "shop", expect=2).err
     site.run(*table, expect=2)
     assert site.run(*table, "--as", "back", "--where", "customer = 7", "--json").json()["rows"] == 10
     assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out

@@ -47,7 +47,7 @@ def here(*names: str, **options: Any) -> RestoreRequest:
 
 def undo(wiki: LiveWiki, *names: str, reporter: PlainReporter | None = None, **options: Any) -> UndoResult:
     result = undo_run.undo(
-        wiki.site, here(*names, is_undo=True, **options), lambda _: None, reporter or PlainReporter()
+        wiki.site, here(*names, **options), lambda _: None, reporter or PlainReporter()
     )
     assert result.report is None or result.report.partial == ()
     return result

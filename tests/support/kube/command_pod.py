@@ -1,6 +1,7 @@
 """A workload whose pod runs real programs on this machine, for command sources."""
 
 from __future__ import annotations
+from drkit.steps.plan_findings import PlanCode
 
 import hashlib
 import os
@@ -126,7 +127,7 @@ class CommandPod:
         """Run the restore step, and return the reasons why it was partial."""
         step = LoadDump(workload=Ref("shop", "db"), source=entry.name)
         sources = (PlannedSource(entry.name, "point", 0, 0),)
-        plan = make_plan(step, mode=mode, **options).replace(sources=sources, losses=losses)
+        plan = make_plan(step, mode=mode, **options).replace(sources=sources, findings=PlanCode.LOSS.findings(*losses))
         if is_retry:
             plan = plan.replace(request=plan.request.resumed_with(plan.request))
         runner = StepRunner(plan, [entry], {"cluster": self.vault}, api=self)

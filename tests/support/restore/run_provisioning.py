@@ -53,7 +53,7 @@ def build_plan(config: Config) -> RestorePlan:
     steps += [*served, Fence(needs=tuple(step.id for step in served))]
     for step in (MoveBalancer(), CheckHealth(through_balancer=True), *plan.steps_of(UpdateDns)):
         steps.append(step.replace(needs=(steps[-1].id,)))
-    return plan.replace(steps=tuple(steps), warnings=())
+    return plan.replace(steps=tuple(steps), findings=())
 
 
 def main() -> None:

@@ -80,7 +80,7 @@ def test_wrong_command_is_noticed(hint: str) -> None:
     assert list(find_mistakes(hint))
 
 
-@pytest.mark.parametrize("name", ["restore", "restore-table", "extract", "undo"])
+@pytest.mark.parametrize("name", ["restore", "extract", "undo"])
 def test_shared_hints_name_only_options_that_each_restoring_command_has(name: str) -> None:
     texts = [text for file in CHOOSING_BACKUPS for text in read_strings(ROOT / "drkit" / file)]
     suggested = loose_options("\n".join(texts).replace("without --resume", ""))

@@ -203,5 +203,5 @@ def test_malformed_table_name_is_refused_before_a_vault_is_read(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("BORG", "correct horse battery staple")
     Path("drkit.yaml").write_text("vaults: {databases: {url: missing, passphrase: {env: BORG}}}")
-    result = CliRunner().invoke(app, "restore-table --only database/shop --table a.b.c --as d")
+    result = CliRunner().invoke(app, "undo database/shop:a.b.c --as d --where true")
     assert (result.exit_code, "each need a table name" in result.stderr) == (2, True)

@@ -1,6 +1,11 @@
 """Database restore planning, the journal, and reading archives from a vault."""
 
 from __future__ import annotations
+from drkit.sources.postgres.restore.target_database import match_database
+from drkit.restore.planner import build_plan
+from drkit.steps.plan_findings import PlanCode, with_code
+from drkit.steps.policies import Operation
+from drkit.common.errors import ConfigurationError
 
 import hashlib
 import io
@@ -27,7 +32,7 @@ from drkit.common.errors import (
 from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
 from drkit.restore.open_backups import Backups
-from drkit.restore.planner import build_plan
+from drkit.restore.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects
 from drkit.sources.objects.restore.steps import ApplyManifests
@@ -64,7 +69,7 @@ def _plan(databases: list[str], *names: str) -> RestorePlan:
 def _build(backups: Backups, **options: Any) -> RestorePlan:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SystemClock, "now", lambda _: NOON + timedelta(hours=1))
-        return build_plan(backups, RestoreRequest(target="spare", **options))
+        return plan_restore(backups, RestoreRequest(target="spare", **options))
 
 
 def _load_details(restore_plan: RestorePlan, key: str) -> set[str]:
@@ -141,6 +146,25 @@ def test_complete_source_can_be_restored_from_incomplete_point() -> None:
         _build(backups, point=point_id(NOON))
 
 
+@pytest.mark.parametrize("operation", [Operation.RESTORE, Operation.EXTRACT])
+@pytest.mark.parametrize(
+    ("unusable", "refusal"),
+    [(failed("database/b"), PreflightFailed), (source("database/b").replace(vault="former"), ConfigurationError)],
+)
+def test_gap_is_a_finding_that_has_to_be_accepted(operation: Operation, unusable: SourceEntry, refusal: type[DrkitError]) -> None:
+    backups = _planning(source("database/a"), unusable)
+    request = RestoreRequest(operation=operation, target="spare", point=point_id(NOON))
+
+    (gap,) = with_code(build_plan(backups, request).findings, PlanCode.GAP)
+    with pytest.raises(refusal, match="database/b"):
+        plan_restore(backups, request)
+
+    accepted = plan_restore(backups, request.replace(accept_data_loss=True))
+    assert [planned.source for planned in accepted.sources] == ["database/a"]
+    assert gap in accepted.findings
+    assert not accepted.accepts_further_loss
+
+
 def test_database_is_not_restored_without_its_roles() -> None:
     """A dump refers to the roles that own its objects."""
     with pytest.raises(PreflightFailed, match="is incomplete: globals/a failed"):
@@ -164,9 +188,9 @@ def test_unreachable_vault_warns_of_possibly_newer_backups() -> None:
 
 
 def test_database_is_matched_by_full_name_then_by_last_component() -> None:
-    assert database_plan.match_database("database/postgres/main-db/docfast", ["docfast"]) == "docfast"
-    assert database_plan.match_database("database/a/b", ["b", "a/b"]) == "a/b"
-    assert database_plan.match_database("database/a/b", ["a"]) is None
+    assert match_database("database/postgres/main-db/docfast", ["docfast"]) == "docfast"
+    assert match_database("database/a/b", ["b", "a/b"]) == "a/b"
+    assert match_database("database/a/b", ["a"]) is None
 
 
 def test_plan_lists_its_sources_with_their_age() -> None:

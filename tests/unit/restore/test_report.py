@@ -1,6 +1,8 @@
 """The restore report: built from the journal across attempts and rendered as text, JSON and HTML."""
 
 from __future__ import annotations
+from drkit.steps.plan_findings import PlanCode
+from drkit.steps.results import Reminder
 
 import json
 import re
@@ -80,7 +82,7 @@ class _Journal:
 def _plan(*extra: Step) -> RestorePlan:
     drawn = (PlannedSource("datastore", "20260301T030000Z-abc123", 18_000, 12_000_000),)
     plan = reference_plan()
-    return plan.replace(steps=(*plan.steps, *extra), sources=drawn, skipped=(), warnings=("the <b>plan</b> warns",))
+    return plan.replace(steps=(*plan.steps, *extra), sources=drawn, skipped=(), findings=PlanCode.WARNING.findings("the <b>plan</b> warns"))
 
 
 def _resumed() -> RestoreReport:
@@ -89,7 +91,7 @@ def _resumed() -> RestoreReport:
     written.attempt(0, until="join k3s-w2", status=RunStatus.FAILED)
     written.attempt(600, until="load postgres/main-db/docfast", status=RunStatus.KILLED)
     written.attempt(7200)
-    written.add_message("reissue", "the kubeconfig of the CI")
+    written.add_message("reissue", Reminder("the kubeconfig of the CI", ""))
     written.add_message("old-record", {"name": "docfast.dev", "type": "A", "values": ["192.0.2.10"]})
     return written.report()
 

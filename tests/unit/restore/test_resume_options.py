@@ -1,6 +1,7 @@
 """What the options of a restore still mean when it is resumed."""
 
 from __future__ import annotations
+from drkit.cluster import health_urls
 
 from typing import Any
 from unittest.mock import Mock
@@ -22,7 +23,7 @@ from tests.support.restore.step_runner import ETCD, make_backups, make_config, m
 def execute(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Replace the vaults, the planner and the execution of the plan."""
     monkeypatch.setattr(run, "open_backups", lambda *_: make_backups())
-    monkeypatch.setattr(run, "build_plan", lambda _, request: make_plan().replace(request=request))
+    monkeypatch.setattr(run, "plan_restore", lambda _, request: make_plan().replace(request=request))
     monkeypatch.setattr(Attempt, "execute", mock := Mock())
     return mock
 
@@ -39,7 +40,7 @@ def _resume(plan: RestorePlan, **options: Any) -> list[str]:
 @pytest.mark.usefixtures("execute")
 @pytest.mark.parametrize("option", ["replace_servers", "switch_off", "old_is_dead"])
 def test_only_a_new_takeover_is_checked_and_confirmed(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(old_cluster, "probe_health_urls", lambda urls: [] if urls == () else ["the new cluster"])
+    monkeypatch.setattr(health_urls, "probe_health_urls", lambda urls: [] if urls == () else ["the new cluster"])
     plan = make_plan(Fence(), mode=ETCD)
     assert not _resume(plan.replace(request=plan.request.replace(**{option: True})))
     assert "powers off the old servers" in _resume(plan, switch_off=True)[0]

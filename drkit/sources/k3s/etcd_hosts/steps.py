@@ -178,7 +178,7 @@ class RestoreExternalEtcd(MachineStep):
             install_k3s.enable_unit(node, "etcd")
         self._wait_until_healthy(call, nodes)
         call.reissue(
-            f"certificates of other clients of etcd: it has a new CA for {VALID_YEARS} years,"
+            "certificates of other clients of etcd", f"it has a new CA for {VALID_YEARS} years,"
             f" {settings.AUTHORITY_PATH} on {nodes[0].name}"
         )
 

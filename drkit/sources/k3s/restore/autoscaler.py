@@ -43,19 +43,19 @@ def without_autoscaled(draft: PlanDraft, agents: Sequence[str]) -> list[str]:
     The autoscaler stays suspended until the data is loaded. So its nodes are created if they had volumes, and one of
     them if there would be no agent. In a rehearsal it never runs.
     """
-    if draft.target.provider != HETZNER or draft.request.is_rehearsal:
+    if draft.target.provider != HETZNER or draft.policies.isolates_workloads:
         return list(agents)
     pools, with_volumes = (fields.items(draft.topology, "autoscaler", key) for key in ("pools", "nodes_with_volumes"))
     kept = [name for name in agents if name in with_volumes or not node_pools.is_autoscaled(name, pools)]
     kept = kept or list(agents[:1])
     for pattern, count in Counter(node_pools.pool_pattern(name) for name in agents if name not in kept).items():
-        draft.notes.append(f"{pattern}: {count} of the nodes are left to the autoscaler, which starts last")
+        draft.note(f"{pattern}: {count} of the nodes are left to the autoscaler, which starts last")
     return kept
 
 
 def plan_autoscaler(draft: PlanDraft) -> None:
     """Add the step for a cluster that had an autoscaler."""
-    if fields.items(draft.topology, "autoscaler", "pools") and not draft.request.is_rehearsal:
+    if fields.items(draft.topology, "autoscaler", "pools") and not draft.policies.isolates_workloads:
         draft.add(RestorePhase.OWNERS, ReaddressAutoscaler())
 
 

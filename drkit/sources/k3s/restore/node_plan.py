@@ -110,8 +110,8 @@ class NodeRestorer(HostRestorer):
     def complete_partial(self, draft: PlanDraft) -> None:
         request = draft.request
         phases = {phase for phase, steps in draft.steps.items() if any(step.loads_source for step in steps)}
-        is_copy = request.namespaces or request.is_rehearsal or request.new_name
-        if request.is_undo and (draft.pending.offline_sources or draft.pending.clusters):
+        is_copy = request.namespaces or request.policies.isolates_workloads or request.new_name
+        if request.policies.swaps_live_data and (draft.pending.offline_sources or draft.pending.clusters):
             draft.add(RestorePhase.SUSPEND, SuspendDataUsers())
         if phases and draft.namespaces:
             draft.add(RestorePhase.RESUME, ReleaseWorkloads(namespaces=tuple(draft.namespaces) if is_copy else ()))
@@ -145,7 +145,7 @@ def _vpn_steps(draft: PlanDraft, files: Iterable[str]) -> Iterator[Step]:
     sources = [draft.sources[name] for name in files if name]
     if any(map(has_wireguard, sources)):
         yield StartWireguard()
-    if any(ServerFilesDetails.of(source).uses_tailscale for source in sources) and not draft.request.is_rehearsal:
+    if any(ServerFilesDetails.of(source).uses_tailscale for source in sources) and not draft.policies.isolates_workloads:
         yield JoinTailnet()
 
 
@@ -233,7 +233,8 @@ def _choose_files(draft: PlanDraft, machine: PlannedMachine) -> str:
     """Return the source with the old node's files or else with those of another server, or an agent of its pool."""
     node = machine.old_node
     if own := draft.sources.get(f"server-files/{node}"):
-        draft.warnings += [missing_file_warning(node, path) for path in ServerFilesDetails.of(own).not_archived]
+        for path in ServerFilesDetails.of(own).not_archived:
+            draft.warn(missing_file_warning(node, path))
         return own.name
     servers, agents = _old_node_names(draft)
     pool = [agent for agent in agents if node_pools.pool_pattern(agent) == node_pools.pool_pattern(node)]

@@ -245,7 +245,7 @@ class NodeSetups:
                 self._rebuild = replace(
                     self._datastore_settings(),
                     tailscale_key=self.tailscale_key() if self._context.results_of(JoinedTailnet) else "",
-                    without_vpn=self._context.request.is_rehearsal,
+                    without_vpn=self._context.policies.isolates_workloads,
                     mesh_files={created[name].node.name: mesh_files(links) for name, links in self.mesh().items()},
                 )
             return self._rebuild

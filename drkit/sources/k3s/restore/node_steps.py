@@ -164,7 +164,7 @@ def _rewrite_cni(api: KubeApi, call: StepCall) -> None:
         replace_text = call.context.shared(NodeSetups).rebuild_settings().replace_network
         if patch := cni_settings.cni_patch(obj, replace_text, call.context.restore_id):
             api.patch(path, patch)
-            call.reissue(f"the source of {path}, such as Git: it now has the new interface names and addresses")
+            call.reissue(f"the source of {path}, such as Git", "it now has the new interface names and addresses")
 
 
 def _cleanup_request(api: KubeApi, context: RestoreContext) -> CleanupRequest:

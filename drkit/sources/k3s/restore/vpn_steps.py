@@ -80,7 +80,7 @@ class StartWireguard(Step):
         for name, links in mesh.items():
             for link in links:
                 if link.undialed:
-                    call.reissue(f"WireGuard: {link.name} of {name} has no Endpoint for {', '.join(link.undialed)}")
+                    call.reissue("WireGuard", f"{link.name} of {name} has no Endpoint for {', '.join(link.undialed)}")
 
 
 class JoinTailnet(Step):
@@ -137,7 +137,7 @@ class JoinTailnet(Step):
 
         with process.thread_pool(_PARALLEL_MACHINES, "tailscale") as pool:
             addresses = dict(zip(logins, pool.map(join, logins), strict=True))
-        call.reissue("Tailscale: remove the old nodes from the tailnet, which may still route the pod ranges to them")
+        call.reissue("Tailscale", "remove the old nodes from the tailnet, which may still route the pod ranges to them")
         return JoinedTailnet(addresses=addresses)
 
 

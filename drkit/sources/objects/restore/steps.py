@@ -77,11 +77,11 @@ class _ApplyStep(Step):
             transform,
             in_use=not is_new,
             defer_limits=is_new,
-            exact=call.context.request.is_undo,
+            exact=call.context.policies.swaps_live_data,
         )
         for message in backup.warnings:
             call.warn(message)
-        for skipped in summary.skipped if call.context.request.is_undo else ():
+        for skipped in summary.skipped if call.context.policies.swaps_live_data else ():
             call.warn(f"{skipped.name} was not changed: it is {skipped.reason}")
         report_applied(call, backup.load(), summary)
         return AppliedObjects(applied=summary.applied, excluded=summary.excluded, refused=by_selector(refused)), refused
@@ -151,7 +151,7 @@ class ApplyDatabaseObjects(Step):
         entries = [entry for entry in objects.entries if follows_databases(objects.load(entry), plan.pending)]
         objects = replace(objects, entries=entries, skipped=())
         admit = admission_filter(call.context)
-        _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.request.is_undo)
+        _, refused = try_apply(api, objects, admit, in_use=True, exact=plan.policies.swaps_live_data)
         comparison = verify_objects(api, objects, admit).without_owners()
         report_comparison(call, objects, comparison, refused)
         return StepResult(differing_objects=comparison.differing)

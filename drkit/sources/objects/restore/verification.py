@@ -346,7 +346,7 @@ def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummar
         call.note(f"{note.name}: recreated: {note.reason}")
     for entry in objects.entries:
         if entry.kind.kind == "Secret" and is_account_token(objects.load(entry)):
-            call.reissue(f"copies of the token in {entry}: a recreated Secret has a new one")
+            call.reissue(f"copies of the token in {entry}", "a recreated Secret has a new one")
 
 
 def report_unreadable(call: StepCall, source: SourceEntry) -> None:
@@ -399,7 +399,7 @@ def report_comparison(
 
 def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     plan = context.plan
-    if plan.request.is_rehearsal or plan.request.namespaces:
+    if plan.policies.isolates_workloads or plan.request.namespaces:
         return "fix the cause and repeat the restore"
     point = plan.point_of(MANIFESTS_SOURCE)
     accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--allow-data-loss"]

@@ -121,7 +121,7 @@ def _try_apply(api: KubeApi, cluster: Ref, restore_id: str, replacement: Replace
         raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
     replacement = replacement or read_replacement(api, cluster, restore_id)
     if replacement is None:
-        raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume")
+        raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume", explains_resume=True)
     try:
         api.apply(path, replacement.cluster, dry_run=False)
     except KubeRefused as error:

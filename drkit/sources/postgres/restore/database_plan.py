@@ -1,6 +1,9 @@
 """Planning the steps that restore PostgreSQL databases and their roles."""
 
 from __future__ import annotations
+from drkit.sources.postgres.restore.table_step import RestoreTable
+from drkit.sources.postgres.restore.target_database import match_database
+from drkit.steps.plan_findings import gap_finding
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -50,7 +53,7 @@ class DatabaseRestorer(TableRestorer):
 
     def plan(self, draft: PlanDraft) -> None:
         databases = draft.selected_of_kind("database")
-        _require_configured_wal(draft, databases)
+        _check_configured_wal(draft, databases)
         if draft.mode is not RestoreMode.DATABASES:
             _plan_cnpg_clusters(draft)
             databases = [source for source in databases if _cnpg_cluster(source) is None]
@@ -63,16 +66,10 @@ class DatabaseRestorer(TableRestorer):
     def check_table_names(self, table: TableRequest) -> None:
         single_table.table_names(table)
 
-    def require_table(self, entry: SourceEntry, table: TableRequest) -> None:
-        single_table.recorded_rows(entry, single_table.table_names(table)[0])
 
-    def restore_table(self, context: RestoreContext, source: str, table: TableRequest, task: Task) -> RestoredTable:
-        entry = context.sources[source]
-        destination = _find_table_destination(context, source)
-        origin = DumpOrigin(context.vaults[entry.vault], context.config.staging or Path(gettempdir()), task)
-        created, rows = single_table.restore_table(TargetDatabase(destination, entry), origin, table)
-        point = context.plan.point_of(source)
-        return RestoredTable(point=point, source=source, database=destination.display_name, table=created, rows=rows)
+
+    def table_step(self, source: str, table: TableRequest) -> RestoreTable:
+        return RestoreTable(source=source, request=table)
 
 
 class RolesRestorer(Restorer):
@@ -89,14 +86,14 @@ class RolesRestorer(Restorer):
             )
 
 
-def _require_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) -> None:
-    """Refuse to ignore archived WAL because no entry has ``continuous: true``, and so no vault for it is known."""
-    if draft.config.wal_databases or draft.request.point != LATEST or draft.request.accept_data_loss:
+def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) -> None:
+    """Report archived WAL as a gap if no entry has ``continuous: true``, and so no vault for it is known."""
+    if draft.config.wal_databases or draft.request.point != LATEST:
         return
     decided = {*dict(draft.request.take), *draft.request.give_up}
     archived = {source.name for source in databases if DumpDetails.of(source).continuous}
     if names := ", ".join(sorted(archived - decided)):
-        raise PreflightFailed(
+        refusal = PreflightFailed(
             f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
             "add continuous: true to its entry under databases; or restore the dump: --allow-data-loss",
         )
@@ -147,7 +144,7 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
         after = [draft.add(RestorePhase.DATA, RecreateCluster(cluster=cluster, source=roles))]
     if roles:
         # A role that was dropped on purpose must not come back with an unrelated database.
-        step = CreateRoles(cluster=cluster, source=roles, all_roles=not request.is_undo)
+        step = CreateRoles(cluster=cluster, source=roles, all_roles=draft.policies.creates_unused_roles)
         after = [draft.add(RestorePhase.DATA, step, *after)]
     for source in databases:
         is_implied = not request.only or any(
@@ -156,7 +153,7 @@ def _plan_cnpg_cluster(draft: PlanDraft, original: Ref, databases: Iterable[Sour
         if not (is_implied and is_empty_maintenance(source)):
             _add_database(draft, source, other_name(request, source.name.split("/", 3)[3]), cluster, after)
         else:
-            draft.notes.append(f"{source.name} is left out: it is empty, and every new cluster has one")
+            draft.note(f"{source.name} is left out: it is empty, and every new cluster has one")
 
 
 def _plan_handover(draft: PlanDraft) -> None:
@@ -224,13 +221,7 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
         )
 
 
-def match_database(source: str, databases: Sequence[str]) -> str | None:
-    """Return the target database that matches a source's name or its last component (``…/docfast``)."""
-    name = source.partition("/")[2]
-    if name in databases:
-        return name
-    last = name.rpartition("/")[2]
-    return last if last in databases else None
+
 
 
 def is_maintenance(source: str) -> bool:
@@ -293,27 +284,10 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
         source.name for name, source in databases.items() if set(DumpDetails.of(source).owners) - {users.get(name)}
     ]
     if names:
-        draft.risks.append(
+        draft.warn_of_risk(
             f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "
             "unless that user is a superuser and pg_hba.conf lets a new role log in with a password"
         )
 
 
-def _find_table_destination(context: RestoreContext, source: str) -> RestoreDestination:
-    config = context.config
-    to = context.plan.target
-    to = "" if to and isinstance(context.target, LiveTarget) else to
-    is_cnpg = source.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
-    if not to and is_cnpg and (api := connect_cluster(config.cluster)):
-        _, namespace, cluster, database = source.split("/", 3)
-        return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
-    entries = context.target.databases if to else config.databases
-    by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}
-    name = match_database(source, list(by_name)) if to else source.partition("/")[2]
-    section = f"targets.{to}.databases" if to else "databases"
-    if name is None or name not in by_name:
-        raise PreflightFailed(
-            f"{section} has no database for {source}",
-            "add it, or omit --to to restore into the database that was backed up" if to else "name a target with --to",
-        )
-    return NetworkDatabase(read_dsn(by_name[name], section), None, tuple(config.postgresql.bin_dirs))
+

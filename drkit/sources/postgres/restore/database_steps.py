@@ -141,7 +141,7 @@ class DatabaseStep(_ServerStep):
 
     def target(self, call: StepCall) -> TargetDatabase:
         request = call.context.request
-        swaps = request.is_undo and self.cluster not in recreated_clusters(call.context)
+        swaps = request.policies.swaps_live_data and self.cluster not in recreated_clusters(call.context)
         destination = self.destination(call, self.database)
 
         return TargetDatabase(destination, call.source, swaps=swaps, keeps_properties=bool(request.new_name))
@@ -234,7 +234,7 @@ class LoadDatabase(DatabaseStep):
 
         request = context.request
         source = context.sources[self.source]
-        return TargetDatabase(destination, source, swaps=request.is_undo, keeps_properties=bool(request.new_name))
+        return TargetDatabase(destination, source, swaps=request.policies.swaps_live_data, keeps_properties=bool(request.new_name))
 
     def _find_live_destination(self, context: RestoreContext) -> RestoreDestination | None:
         if self.cluster is None:
@@ -271,7 +271,7 @@ class LoadDatabase(DatabaseStep):
         if missing := sorted({load.database for load in loads} - destinations.keys()):
             raise PreflightFailed(
                 f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
-                f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
+                f"add it to targets.{context.plan.target}.databases again, or start over without --resume", explains_resume=True,
             )
 
         for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run
@@ -294,7 +294,7 @@ class LoadDatabase(DatabaseStep):
                 )
             except (TargetNotEmpty, PreflightFailed) as error:
                 has_others = len(loads) > 1 or context.plan.mode.is_rebuild
-                if has_others and not context.request.is_undo:  # drkit undo has no such option
+                if has_others and not context.policies.swaps_live_data:  # drkit undo has no such option
                     error.hint += f"\nto restore the rest without it, add: --give-up {shlex.quote(load.source)}"
                 problems.append(error)
 

@@ -79,6 +79,7 @@ class RecoverFromWal(RecoveryStep):
             if context.restore_id:
                 again = "again " if context.request.accept_data_loss else ""
                 error.hint += f"\ngive --allow-data-loss {again}with --resume; choose another state without --resume"
+                error.explains_resume = True
             raise
         for warning in recovery.warnings:
             call.warn(warning)
@@ -187,7 +188,7 @@ class PointInTimeRecovery:
 
     def _report_absence(self, absence: DrkitError) -> None:
         """Without a time, an undo asks for the last state of a dropped database, so that is no loss."""
-        if isinstance(absence, DatabaseDropped) and absence.existed and self._request.is_undo and not self._request.at:
+        if isinstance(absence, DatabaseDropped) and absence.existed and self._request.policies.searches_for_deleted and not self._request.at:
             time = format_timestamp(absence.existed)
             self.warnings.append(
                 f"{absence.message}; it is restored as last seen, at {time}; --at can name a later time"

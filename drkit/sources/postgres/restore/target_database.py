@@ -1,6 +1,7 @@
 """Connections to a target database, its preflight checks, and retries on the new primary after a failover."""
 
 from __future__ import annotations
+from collections.abc import Sequence
 
 import re
 import threading
@@ -538,3 +539,13 @@ class WatchedPodExec:
         with suppress(SourceFailed):  # an API outage says nothing about the instance
             return not cnpg.is_still_ready(self.kube, self.instance)
         return False
+
+
+def match_database(source: str, databases: Sequence[str]) -> str | None:
+    """Return the target database that matches a source's name or its last component (``…/docfast``)."""
+    _kind, _, name = source.partition("/")
+    if name in databases:
+        return name
+
+    _, _, last = name.rpartition("/")
+    return last if last in databases else None

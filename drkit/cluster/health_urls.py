@@ -1,0 +1,139 @@
+"""Requests to the health URLs of ``drkit.yaml``.
+
+Each request goes to an address that the caller chooses, with the URL's host name for HTTP and TLS. So a new cluster can
+be checked before DNS points to it.
+"""
+
+from __future__ import annotations
+
+import http.client
+import socket
+import ssl
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from drkit.cluster.tcp_banner import WrongBanner, require_banner
+from drkit.config.health_section import HealthUrl
+
+_HTTP_SECONDS = 10.0
+_HEALTHY_STATUSES = range(200, 400)
+_HTTP_ERRORS = (OSError, http.client.HTTPException, ValueError)
+_PARALLEL_REQUESTS = 16
+
+
+class HealthEndpoint(NamedTuple):
+    """A URL and one of the addresses of its host."""
+
+    url: str
+    address: str
+
+    def __str__(self) -> str:
+        # User information and query are left out, because they may hold credentials.
+        parts = urlsplit(self.url)
+        _user, _, host = parts.netloc.rpartition("@")
+        return f"{parts.scheme}://{host}{parts.path} at {self.address}"
+
+
+class _Answer(NamedTuple):
+    status: int
+    """The HTTP status. For a TCP service, the expected banner counts as 200, and another one as 500."""
+    description: str
+
+
+def check_health_url(check: HealthUrl, address: str) -> str:
+    """Request a URL from ``address`` and return the error; empty for a 2xx or 3xx status, or the expected banner."""
+    try:
+        answer = _request(check, address)
+    except _HTTP_ERRORS as error:
+        return f"{check.url} at {address}: {error!r}"
+
+    if answer.status in _HEALTHY_STATUSES:
+        return ""
+    return f"{check.url} at {address} {answer.description}"
+
+
+def describe_outage(check: HealthUrl, addresses: Sequence[str]) -> str:
+    """Return the error with which the addresses answer a URL; empty if one is healthy, or if none answers."""
+    with ThreadPoolExecutor(max(1, len(addresses)), "health") as pool:
+        requests = {address: pool.submit(_request, check, address) for address in addresses}
+
+    outage = ""
+    for address, request in requests.items():
+        with suppress(*_HTTP_ERRORS):
+            answer = request.result()
+            if answer.status in _HEALTHY_STATUSES:
+                return ""
+            if answer.status != http.client.BAD_REQUEST:  # a web server that expects the PROXY protocol sends this
+                outage = f"{check.url} at {address} {answer.description}"
+
+    return outage
+
+
+def probe_health_urls(checks: Iterable[HealthUrl]) -> tuple[HealthEndpoint, ...]:
+    """Return the endpoints at which a cluster answers users now, healthy or not.
+
+    Statuses from 502 up do not count: load balancers and CDNs send them when the cluster behind them is down. Nor does
+    a TCP connection on which nothing arrives.
+    """
+    checks = list(checks)
+    probes = []
+    with ThreadPoolExecutor(_PARALLEL_REQUESTS, "health") as pool:
+        for check, addresses in zip(checks, pool.map(_resolve_url, checks), strict=True):
+            for address in addresses:
+                responds = pool.submit(_cluster_responds, check, address)
+                probes.append((HealthEndpoint(check.url, address), responds))
+
+    return tuple(endpoint for endpoint, responds in probes if responds.result())
+
+
+def _resolve_url(check: HealthUrl) -> list[str]:
+    try:
+        records = socket.getaddrinfo(urlsplit(check.url).hostname, None, type=socket.SOCK_STREAM)
+    except _HTTP_ERRORS:
+        return []
+
+    return sorted({str(socket_address[0]) for *_, socket_address in records})
+
+
+def _cluster_responds(check: HealthUrl, address: str) -> bool:
+    try:
+        return _request(check, address).status < http.client.BAD_GATEWAY
+    except ssl.SSLCertVerificationError:
+        return True  # a cluster with an expired certificate or a private CA is still running
+    except _HTTP_ERRORS:
+        return False
+
+
+def _request(check: HealthUrl, address: str) -> _Answer:
+    if not check.is_tcp:
+        status = _fetch_status(check.url, address)
+        return _Answer(status, f"answers {status}")
+
+    try:
+        require_banner(check, address, _HTTP_SECONDS)
+    except WrongBanner as error:
+        return _Answer(http.client.INTERNAL_SERVER_ERROR, str(error))
+    return _Answer(http.client.OK, "")
+
+
+def _fetch_status(url: str, address: str) -> int:
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    _user, _, host_header = parts.netloc.rpartition("@")
+    uses_tls = parts.scheme == "https"
+    port = parts.port or (http.client.HTTPS_PORT if uses_tls else http.client.HTTP_PORT)
+
+    path = parts.path or "/"
+    if parts.query:
+        path += f"?{parts.query}"
+
+    with closing(http.client.HTTPConnection(host, port, timeout=_HTTP_SECONDS)) as connection:
+        connection.sock = socket.create_connection((address, port), timeout=_HTTP_SECONDS)
+        if uses_tls:
+            connection.sock = ssl.create_default_context().wrap_socket(connection.sock, server_hostname=host)
+
+        connection.request("GET", path, headers={"Host": host_header, "Connection": "close"})
+        return connection.getresponse().status

@@ -1,0 +1,145 @@
+"""Which backup of each source a plan may read.
+
+Selecting does not stop at a *gap*: a part of the request that the backups cannot serve, because a point is incomplete
+or a vault is no longer configured. It notes the gap and goes on with the rest, so that the user learns of all losses
+at once.
+"""
+
+from __future__ import annotations
+import logging
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from drkit.common.errors import ConfigurationError, PreflightFailed
+from drkit.common.findings import Finding
+from drkit.restore.mode import choose_mode, rebuilding_kinds
+from drkit.restore.open_backups import Backups
+from drkit.restore.resolve_request import source_selectors
+from drkit.sources.kinds import KINDS, kind_of
+from drkit.steps.plan_findings import gap_finding
+from drkit.steps.policies import Operation
+from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
+from drkit.vault.points.selection import RecoverySet, SelectedSource, align_with_source, require_configured_vaults, select_point
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Selection:
+    """The backups for one plan."""
+
+    mode: RestoreMode = RestoreMode.DATABASES
+    requested: Sequence[SelectedSource]
+    available: Sequence[SelectedSource]
+    """The requested sources and those that their steps may need. Of two with the same name, the later one counts."""
+    omitted: Sequence[SelectedSource] = ()
+    """The last backups of the sources that are left out because they were removed."""
+    warnings: tuple[str, ...]
+
+
+class SourceSelector:
+    """Selects for one request.
+
+    Attributes:
+        gaps: the gaps so far. They are also known if selecting fails, and then usually explain why.
+        backups: the backups to plan with. They lose the archives of unconfigured vaults if those are in the way.
+    """
+
+    def __init__(self, backups: Backups, request: RestoreRequest) -> None:
+        self.backups = backups
+        self.gaps: list[Finding] = []
+        self._request = request
+
+    def select(self) -> Selection:
+        """Return the best backups that can be read, or raise ``NoSuchPoint`` if the request matches none."""
+        self._check_named_point(source_selectors(self._request))
+        selection = self._select_from_catalog()
+
+        # Only the plan will show which other sources it reads, so those are no reason to refuse yet.
+        at_stake = selection.available if self._request.accept_data_loss else selection.requested
+        if self.check_vaults(at_stake):
+            return selection
+
+        _log.info("selecting from the configured vaults only: the preferred archives are in another one")
+        self.backups = self.backups.in_configured_vaults()
+        return self._select_from_catalog()
+
+    def check_vaults(self, choices: Iterable[SelectedSource]) -> bool:
+        """Return whether all these backups are in configured vaults, and note a gap if not."""
+        try:
+            require_configured_vaults(sorted(choices, key=lambda choice: choice.source.name), self.backups.vaults)
+        except ConfigurationError as error:
+            self.gaps.append(gap_finding(error))
+            return False
+        return True
+
+    def _check_named_point(self, selectors: Sequence[str]) -> None:
+        """Note a gap if ``--point`` has no complete backup of a selected source."""
+        if self._request.point == LATEST:
+            return
+
+        point = self.backups.catalog.find(self._request.point)
+        try:
+            select_point(point, only=selectors, accept_data_loss=False)
+        except PreflightFailed as error:
+            self.gaps.append(gap_finding(error))
+
+    def _select_from_catalog(self) -> Selection:
+        request = self._request
+        matches = self.backups.select(request, source_selectors(request), with_removed=bool(request.table))
+        if request.operation in {Operation.EXTRACT, Operation.TABLE}:  # these read nothing but what they name
+            return Selection(requested=matches.chosen, available=matches.chosen, warnings=matches.warnings)
+
+        mode = choose_mode(self.backups.config, request, {choice.source.kind for choice in matches.chosen})
+        return Selection(
+            mode=mode,
+            requested=_restorable_in(mode, matches.chosen),
+            available=self._with_dependencies(matches.chosen, mode),
+            omitted=_restorable_in(mode, matches.omitted),
+            warnings=matches.warnings,
+        )
+
+    def _with_dependencies(self, matches: Sequence[SelectedSource], mode: RestoreMode) -> Sequence[SelectedSource]:
+        requested = _restorable_in(mode, matches)
+        needed_kinds = {name for choice in requested for name in kind_of(choice.source).restorer.needs_kinds}
+        everything = self._select_everything(needed_kinds)
+
+        if mode.is_rebuild:
+            cluster_kinds = [name for name, kind in KINDS.items() if kind.restorer.describes_cluster]
+            return align_with_source(everything, rebuilding_kinds()[mode], cluster_kinds).chosen
+        if mode is RestoreMode.PARTIAL:
+            return everything.chosen
+
+        # A database finds its roles in its own point. Their newest backup wins if it is in one of the chosen points.
+        candidates: list[SelectedSource] = []
+        for choice in requested:
+            candidates += [SelectedSource(entry, choice.point) for entry in choice.point.complete_sources]
+
+        point_ids = {choice.point.id for choice in matches}
+        candidates += [choice for choice in everything.chosen if choice.point.id in point_ids]
+
+        dependencies = [choice for choice in candidates if choice.source.kind in needed_kinds]
+        return [*dependencies, *requested]
+
+    def _select_everything(self, needed_kinds: set[str]) -> RecoverySet:
+        """Return a backup of every source, requested or not."""
+        if self._request.point != LATEST:
+            point = self.backups.catalog.find(self._request.point)
+
+            # Only the full descriptor shows which of these belong to a requested source, so all must be complete.
+            needed = [source.name for source in point.sources if source.kind in needed_kinds]
+            if needed:
+                self._check_named_point(needed)
+
+            # A partial source is used only by a plan whose gaps the user has to accept.
+            if not self.gaps:
+                return RecoverySet(tuple(SelectedSource(source, point) for source in point.complete_sources))
+
+        return self.backups.select(self._request, (), with_removed=True)
+
+
+def _restorable_in(mode: RestoreMode, choices: Sequence[SelectedSource]) -> Sequence[SelectedSource]:
+    if mode is RestoreMode.DATABASES:
+        return [choice for choice in choices if not kind_of(choice.source).needs_cluster]
+    return choices

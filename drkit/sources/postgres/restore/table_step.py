@@ -1,0 +1,80 @@
+"""The step that restores one table beside the live one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import gettempdir
+
+from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.sql.connection import APPLICATION_NAME
+from drkit.common.errors import PreflightFailed
+from drkit.common.values import Ref
+from drkit.config.model import Config
+from drkit.config.sections import DsnDatabase, LiveTarget
+from drkit.interfaces.restorer import CreatedTable, RestoredTable
+from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
+from drkit.sources.postgres.dsn_databases import read_dsn
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.single_table import recorded_rows, restore_table, table_names
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase, match_database
+from drkit.steps.base import RestoreContext, Step, StepCall
+from drkit.steps.request import TableRequest
+
+
+class RestoreTable(Step):
+    """Creates the table in the plan's target or, without one, in the database that was backed up."""
+
+    action = "table"
+    title = "create a new table from the rows in the backup"
+
+    request: TableRequest
+
+    @property
+    def subject(self) -> str:
+        return self.request.table
+
+    @classmethod
+    def check(cls, context: RestoreContext) -> None:
+        for step in context.plan.steps_of(cls):
+            original, _new = table_names(step.request)
+            recorded_rows(context.sources[step.source], original)  # raises if the backup has no such table
+
+    def run(self, call: StepCall) -> CreatedTable:
+        context = call.context
+        if context.plan.target and not isinstance(context.target, LiveTarget):
+            destination = _database_in_target(context, self.source)
+        else:
+            destination = _live_database(context.config, self.source)
+
+        origin = DumpOrigin(call.vault, context.config.staging or Path(gettempdir()), call.task)
+        name, rows = restore_table(TargetDatabase(destination, call.source), origin, self.request)
+
+        point = context.plan.point_of(self.source)
+        table = RestoredTable(point=point, source=self.source, database=destination.display_name, table=name, rows=rows)
+        return CreatedTable(table=table)
+
+
+def _database_in_target(context: RestoreContext, source: str) -> RestoreDestination:
+    section = f"targets.{context.plan.target}.databases"
+    entries = {entry.name: entry for entry in context.target.databases}
+
+    name = match_database(source, list(entries))
+    if name is None:
+        raise PreflightFailed(
+            f"{section} has no database for {source}",
+            "add it, or omit --to to restore into the database that was backed up",
+        )
+
+    return NetworkDatabase(read_dsn(entries[name], section), None, tuple(context.config.postgresql.bin_dirs))
+
+
+def _live_database(config: Config, source: str) -> RestoreDestination:
+    match source.split("/", 3):
+        case [_, namespace, cluster, database] if api := connect_cluster(config.cluster):
+            return PrimaryDestination(api, Ref(namespace, cluster), database, APPLICATION_NAME)
+
+    for entry in config.databases:
+        if isinstance(entry, DsnDatabase) and source == f"database/{entry.name}":
+            return NetworkDatabase(read_dsn(entry, "databases"), None, tuple(config.postgresql.bin_dirs))
+
+    raise PreflightFailed(f"databases has no database for {source}", "name a target with --to")

@@ -1,0 +1,73 @@
+"""How a restore, a rehearsal, an undo, a single table and an extraction differ.
+
+They share the planner and the steps. A step never asks which command is running: it asks the plan's policies what has
+to happen. ``decide_policies`` is the only place that connects the two.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+
+class Operation(StrEnum):
+    """What a request is for. The function that carries it out sets this, not its caller."""
+
+    RESTORE = auto()
+    UNDO = auto()
+    TABLE = auto()
+    EXTRACT = auto()
+
+
+class ExistingData(StrEnum):
+    """What happens to data that the target has already."""
+
+    PROTECT = auto()
+    """The restore is refused, or asks before it overwrites anything."""
+    DISCARD = auto()
+    """Files and dumps overwrite it without a question, because it is disposable."""
+    SWAP = auto()
+    """It is saved, and exchanged for the backup. Workloads that cannot run meanwhile are stopped and started again."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Policies:
+    """The rules that a plan follows. The defaults are those of ``drkit restore``."""
+
+    existing_data: ExistingData = ExistingData.PROTECT
+    succeeds_old_cluster: bool = True
+    """A rebuilt cluster fences the old one, and inherits its traffic, its volumes and its databases' identities."""
+    isolates_workloads: bool = False
+    """Nothing may reach a live system: no VPN, autoscaler or custom restore command, and no live namespace."""
+    asks_before_loss: bool = True
+    """A plan that gives less than another could needs ``--accept-data-loss``. Otherwise that is only a warning."""
+    searches_for_deleted: bool = False
+    """What the newest backup does not have is taken from the last one that has it."""
+    creates_unused_roles: bool = True
+    """A CloudNativePG cluster gets all roles of the backup, not only those that the restored databases need."""
+    keeps_journal: bool = True
+    """The run locks its target, can be resumed, and leaves a report."""
+
+    @property
+    def swaps_live_data(self) -> bool:
+        return self.existing_data is ExistingData.SWAP
+
+
+def decide_policies(operation: Operation, *, expires: bool) -> Policies:
+    """Return the policies of an operation. A restore that expires is a rehearsal."""
+    match operation:
+        case Operation.RESTORE if expires:
+            return Policies(
+                existing_data=ExistingData.DISCARD,
+                succeeds_old_cluster=False,
+                isolates_workloads=True,
+                asks_before_loss=False,
+            )
+        case Operation.RESTORE:
+            return Policies()
+        case Operation.UNDO:
+            return Policies(existing_data=ExistingData.SWAP, searches_for_deleted=True, creates_unused_roles=False)
+        case Operation.TABLE:
+            return Policies(keeps_journal=False)
+        case Operation.EXTRACT:
+            return Policies(asks_before_loss=False, keeps_journal=False)
