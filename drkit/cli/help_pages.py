@@ -22,7 +22,7 @@ from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
 _COMMAND_GROUPS = {
     "Start here": "init status backup verify undo restore",
     "Look into backups": "points find extract",
-    "Recover": "restore-table runbook adopt teardown",
+    "Recover": "runbook adopt teardown",
     "Prepare for failures": "rehearse rehearsals drill audit harden",
     "Keep running": "schedule web notify metrics copy prune accept",
     "Set up and troubleshoot": "check keys kubernetes support-bundle",

@@ -214,9 +214,6 @@ def extract(
         print("\n".join(map(str, extracted.files)))
 
 
-
-
-
 @handle_errors
 def teardown(
     to: TargetOption, confirm: ConfirmOption = "", config_file: ConfigOption = None, as_json: JsonOption = False

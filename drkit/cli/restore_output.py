@@ -17,7 +17,6 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import format_age, format_table, printable, printable_message
 from drkit.common.values import to_document
 from drkit.escrow.bundle import Identity
-from drkit.interfaces.restorer import RestoredTable
 from drkit.restore import run
 from drkit.restore.remaining_tasks import NOT_ADOPTED
 from drkit.restore.report import PlanPreview, RestoreReport
@@ -55,9 +54,6 @@ def run_restore(site: Site, request: RestoreRequest, confirmation: str, *, resum
     """Start or continue a restore, with progress and prompts."""
     with reporting(site, confirmation) as (ask, progress):
         return (run.resume if resume else run.restore)(site, request, ask, progress)
-
-
-
 
 
 def show_plan(plan: PlanPreview, *, as_json: bool) -> None:

@@ -1,7 +1,6 @@
 """``drkit undo``."""
 
 from __future__ import annotations
-from drkit.cli.completion import complete_targets
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -22,6 +21,7 @@ from drkit.cli.common import (
     reporter,
     show_json,
 )
+from drkit.cli.completion import complete_targets
 from drkit.cli.restore_options import (
     AcceptLossOption,
     AtOption,
@@ -62,7 +62,12 @@ def undo(
         str, typer.Option("--as", metavar="NAME", help="Restore a database or table beside the live one.")
     ] = "",
     where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows of the table.")] = "",
-    to: Annotated[str, typer.Option("--to", metavar="TARGET", autocompletion=complete_targets, help="Create the table in this target.")] = "",
+    to: Annotated[
+        str,
+        typer.Option(
+            "--to", metavar="TARGET", autocompletion=complete_targets, help="Create the table in this target."
+        ),
+    ] = "",
     plan: Annotated[bool, typer.Option("--plan", help="Only show what would change.")] = False,
     confirm: ConfirmOption = "",
     take: TakeOption = None,
@@ -77,7 +82,6 @@ def undo(
 
     Finds the newest backup that has it, shows what will change, asks, and saves what it overwrites.
     """
-    from drkit.config.sections import LIVE_TARGET
     from drkit.restore import undo_run
     from drkit.steps.request import RestoreRequest
     from drkit.vault.site import open_site
@@ -108,9 +112,6 @@ def undo(
         _show_table(result.table, as_json=as_json)
     else:
         _show_result(result, as_json=as_json)
-
-
-
 
 
 def _ask_and_undo(site: Site, request: RestoreRequest, confirmation: str) -> UndoResult:

@@ -50,7 +50,15 @@ class DrkitError(Exception):
     unreadable: object = None
     """The ``SourceEntry`` that could not be read, if that is the cause: another copy can help."""
 
-    def __init__(self, message: str, hint: str = "", *, transient: bool = False, final: bool = False, explains_resume: bool = False) -> None:
+    def __init__(
+        self,
+        message: str,
+        hint: str = "",
+        *,
+        transient: bool = False,
+        final: bool = False,
+        explains_resume: bool = False,
+    ) -> None:
         super().__init__(message)
         self.explains_resume = explains_resume
         self.message = message

@@ -1,19 +1,17 @@
 """``Restorer``: what a restore asks a kind of source. Most kinds implement only ``plan``."""
 
 from __future__ import annotations
-from drkit.steps.base import Step
-from drkit.steps.results import StepResult
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar, Protocol
 
-from drkit.common.progress import Task
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall
-from drkit.steps.base import RestoreContext
+from drkit.steps.base import Step
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
+from drkit.steps.results import StepResult
 from drkit.vault.base import Vault
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
@@ -112,8 +110,6 @@ class TableRestorer(Restorer, ABC):
     @abstractmethod
     def check_table_names(self, table: TableRequest) -> None:
         """Raise ``UsageError`` for a name that is malformed, before a long recovery starts."""
-
-
 
     @abstractmethod
     def table_step(self, source: str, table: TableRequest) -> Step:

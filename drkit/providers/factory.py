@@ -1,9 +1,8 @@
 """Creation of providers and power controls from their configuration."""
 
 from __future__ import annotations
-from drkit.common.errors import MissingProviderToken
 
-from drkit.common.errors import ConfigurationError, ProviderFailed
+from drkit.common.errors import ConfigurationError, MissingProviderToken, ProviderFailed
 from drkit.common.progress import PlainReporter, Reporter
 from drkit.config import secrets
 from drkit.config.model import Config
@@ -59,7 +58,13 @@ def hetzner_token(config: Config, name: str) -> str:
             f"targets.{name}.token: expected the API token of a Hetzner project, for reading and writing",
             f"add it: targets: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
         )
-    return secrets.fetch(token, section)
+
+    try:
+        return secrets.fetch(token, section)
+    except ConfigurationError as error:
+        if token.env == "HCLOUD_TOKEN":  # drkit init stores the value of this variable
+            raise MissingProviderToken(error.message, error.hint) from error
+        raise
 
 
 def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerControl:

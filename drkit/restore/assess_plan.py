@@ -1,15 +1,20 @@
 """Whether a restore would start. ``status``, ``check``, ``--plan`` and the restore itself apply the same rules."""
 
 from __future__ import annotations
-from drkit.common.errors import MissingProviderToken
-from drkit.restore.request_checks import check_given_up
-from functools import partial
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
-from drkit.common.errors import DrkitError, LossNotAccepted, NoSuchPoint, PreflightFailed, VaultLocked
+from drkit.common.errors import (
+    DrkitError,
+    LossNotAccepted,
+    MissingProviderToken,
+    NoSuchPoint,
+    PreflightFailed,
+    VaultLocked,
+)
 from drkit.common.findings import Finding, Severity
 from drkit.config.model import Config
 from drkit.config.sections import NEW_CLUSTER
@@ -18,6 +23,7 @@ from drkit.restore.architecture import check_existing_hosts
 from drkit.restore.open_backups import Backups
 from drkit.restore.prepare import build_first_plan
 from drkit.restore.previous_runs import find_conflicting, read_previous
+from drkit.restore.request_checks import check_given_up
 from drkit.restore.traffic_cutover import describe_unmoved_traffic
 from drkit.steps.base import RestorePlan
 from drkit.steps.executor import step_classes

@@ -1,38 +1,27 @@
 """``drkit extract``: writing backups to this machine as ordinary files."""
 
 from __future__ import annotations
-from drkit.restore.prepare import prepare, recovering
-from drkit.steps.policies import Operation
-from drkit.vault.points.descriptor import SourceEntry
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
-from dataclasses import replace
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 
 from drkit.common import state
-from drkit.common.errors import LossNotAccepted, NoSuchPoint, TargetNotEmpty, UsageError
+from drkit.common.errors import NoSuchPoint, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
 from drkit.interfaces.extraction import ExtractCall, archive_file_name
-from drkit.interfaces.restorer import RestoredTable, TableRestorer
-from drkit.restore.assess_plan import assess_plan
-from drkit.restore.open_backups import Backups, open_backups, other_vault_warnings, remove_unused_recoveries
-from drkit.restore.planner import planned_sources, recovery_plan, source_selectors, with_avoidable_losses
-from drkit.restore.request_checks import check_options, get_target
-from drkit.restore.resolve_request import require_items, resolve_request
-from drkit.restore.undo_run import UndoPreview
-from drkit.sources.kinds import find_kind, kind_of
-from drkit.sources.selectors import known_sources, resolve_selector
-from drkit.steps.base import RestorePlan
-from drkit.steps.plan_contents import PlannedChange
-from drkit.steps.request import RestoreRequest, TableRequest
+from drkit.restore.prepare import prepare, recovering
+from drkit.restore.resolve_request import require_items
+from drkit.sources.kinds import kind_of
+from drkit.steps.policies import Operation
+from drkit.steps.request import RestoreRequest
 from drkit.vault.base import Vault
 from drkit.vault.points.archive_names import slug
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.model import SourceCopies
-from drkit.vault.points.selection import require_configured_vaults
 from drkit.vault.site import Site
 
 
@@ -60,33 +49,14 @@ def extract(site: Site, request: RestoreRequest, directory: Path, reporter: Repo
             warn(warning)
 
         try:
-            files = extract_sources(directory, archives, backups.vaults, reporter, warn, paths=request.paths, only=request.only)
+            files = extract_sources(
+                directory, archives, backups.vaults, reporter, warn, paths=request.paths, only=request.only
+            )
         except NoSuchPoint:
             require_items(backups, request)  # its hint names the newest point that has the path
             raise
 
     return ExtractedFiles(files=tuple(files), warnings=tuple(warnings))
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
 
 
 def extract_sources(
@@ -107,10 +77,7 @@ def extract_sources(
     """
     warn = warn or reporter.warn
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    outputs = {
-        name: directory / _output_name(source, paths)
-        for name, source in copies.items()
-    }
+    outputs = {name: directory / _output_name(source, paths) for name, source in copies.items()}
 
     def write(name: str) -> None:
         items = [] if name in only else [text for text in only if text.startswith(f"{name}/")]

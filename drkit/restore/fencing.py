@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from drkit.cluster import health_urls
 from drkit.cluster.kube import kubeconfig
 from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.restore import old_cluster
-from drkit.cluster import health_urls
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.request import RestoreRequest
 from drkit.steps.results import StepResult

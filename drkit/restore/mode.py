@@ -1,67 +1,20 @@
 """Choosing what a restore does to its target: rebuild a cluster, change a running one, or load only databases."""
 
 from __future__ import annotations
-import logging
-from drkit.restore.resolve_request import source_selectors
 
+import logging
 from collections.abc import Collection, Iterable, Sequence
 
-from drkit.common.clock import SystemClock
-from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common.errors import NoSuchPoint, TargetNotEmpty, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import LiveTarget
-from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
-from drkit.restore.open_backups import Backups, other_vault_warnings
-from drkit.restore.step_order import order_steps
-from drkit.sources.kinds import KINDS, continuous_kinds, find_kind, kind_of
-from drkit.steps.base import RestorePlan, sort_steps
-from drkit.steps.plan_contents import PlannedSource
-from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
-from drkit.vault.points.selection import (
-    RecoverySet,
-    SelectedSource,
-    align_with_source,
-    require_configured_vaults,
-    select_point,
-)
+from drkit.restore.resolve_request import source_selectors
+from drkit.sources.kinds import KINDS, find_kind
+from drkit.steps.request import RestoreMode, RestoreRequest
 
 _log = logging.getLogger(__name__)
 
 _LIST_HINT = "list the sources: drkit points show"
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
 
 
 def choose_mode(config: Config, request: RestoreRequest, kinds: Collection[str]) -> RestoreMode:
@@ -155,9 +108,6 @@ def _choose_rebuild(request: RestoreRequest, possible: Sequence[RestoreMode]) ->
 
     hint = f"restore with --mode {possible[0]}" if possible else _LIST_HINT
     raise NoSuchPoint(f"mode {mode} needs {required}, and none was backed up", hint)
-
-
-
 
 
 def _check_partial_restore(kinds: Iterable[str], request: RestoreRequest) -> None:

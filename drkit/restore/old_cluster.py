@@ -5,26 +5,22 @@ only if this machine has a route to the address.
 """
 
 from __future__ import annotations
-from drkit.cluster.health_urls import HealthEndpoint
 
-import http.client
 import socket
-import ssl
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import urlsplit
 
+from drkit.cluster.health_urls import HealthEndpoint
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
-from drkit.cluster.tcp_banner import WrongBanner, require_banner
 from drkit.cluster.views.nodes import NodeView
 from drkit.common.text_format import join_host_port
-from drkit.config.health_section import HealthUrl
 from drkit.config.sections import ClusterConfig
 from drkit.providers.base import SSH_PORT, OldServerStatus
 from drkit.providers.hetzner.project import resource_addresses
@@ -70,9 +66,6 @@ class OldEndpoint:
 
     def __str__(self) -> str:
         return f"{self.node or 'the API'} at {join_host_port(self.host, self.port)}"
-
-
-
 
 
 @dataclass(frozen=True)
@@ -247,27 +240,6 @@ def _describe_alive(responding: Iterable[OldEndpoint | HealthEndpoint], running:
     evidence = [f"{answers} answers"] if answers else []
     evidence += [f"{powered_on}: running according to the provider"] if powered_on else []
     return f"the old cluster is not dead: {'; '.join(evidence)}"
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
 
 
 def read_routes(directory: Path = Path("/proc/net")) -> list[Network]:

@@ -147,7 +147,9 @@ class Backups:
             point = self.catalog.find(planned.point)
             source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
             if source is None:
-                raise NoSuchPoint(f"{planned.source} is no longer in {point.id}", "start again without --resume", explains_resume=True)
+                raise NoSuchPoint(
+                    f"{planned.source} is no longer in {point.id}", "start again without --resume", explains_resume=True
+                )
             sources.append(SelectedSource(source, point))
 
         require_configured_vaults(sources, self.vaults)

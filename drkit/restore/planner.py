@@ -5,50 +5,34 @@ the user could accept is a finding in the plan, and ``drkit.restore.prepare`` de
 """
 
 from __future__ import annotations
-import logging
-from drkit.steps.base import Step
-from drkit.common.findings import Finding
-from drkit.interfaces.restorer import TableRestorer
-from drkit.restore.mode import rebuilding_kinds
-from drkit.restore.select_sources import Selection, SourceSelector
-from drkit.steps.plan_findings import PlanCode, messages_of, with_code
-from drkit.steps.policies import Operation
-from drkit.steps.request import TableRequest
 
-from collections.abc import Collection, Iterable, Sequence
+import logging
+from collections.abc import Iterable, Sequence
 
 from drkit.common.clock import SystemClock
-from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, TargetNotEmpty, UsageError
+from drkit.common.errors import DrkitError, PreflightFailed, UsageError
+from drkit.common.findings import Finding
 from drkit.config.model import Config
-from drkit.config.sections import LiveTarget
+from drkit.interfaces.restorer import TableRestorer
 from drkit.restore.avoidable_losses import find_avoidable_losses, is_decided
+from drkit.restore.mode import rebuilding_kinds
 from drkit.restore.open_backups import Backups, other_vault_warnings
+from drkit.restore.select_sources import Selection, SourceSelector
 from drkit.restore.step_order import order_steps
-from drkit.sources.kinds import KINDS, continuous_kinds, find_kind, kind_of
-from drkit.steps.base import RestorePlan, sort_steps
+from drkit.sources.kinds import KINDS, continuous_kinds, kind_of
+from drkit.steps.base import RestorePlan, Step, sort_steps
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
-from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
+from drkit.steps.plan_findings import PlanCode, messages_of, with_code
+from drkit.steps.policies import Operation
+from drkit.steps.request import RestoreMode, RestoreRequest, TableRequest
 from drkit.vault.points.selection import (
-    RecoverySet,
     SelectedSource,
-    align_with_source,
-    require_configured_vaults,
-    select_point,
 )
 
 _log = logging.getLogger(__name__)
 
 _RECOVERY_CHOICE = "a continuously archived database loses the least with --at and a time just before the loss"
-
-
-
-
-
-
-
-
-
 
 
 def build_plan(backups: Backups, request: RestoreRequest) -> RestorePlan:
@@ -98,7 +82,7 @@ def empty_plan(config: Config, request: RestoreRequest) -> RestorePlan:
 
 def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     """Put the steps in front that recover a newer state than the points have. With any, the plan is provisional."""
-    steps = [step for kind in KINDS.values() for step in kind.recovery_steps(config, plan.request)]
+    steps = [step for kind in continuous_kinds() for step in kind.recovery_steps(config, plan.request)]
     if not steps:
         return plan
 
@@ -109,7 +93,9 @@ def with_recovery(plan: RestorePlan, config: Config) -> RestorePlan:
     return plan.after(steps).replace(is_provisional=True)
 
 
-def _plan_steps(backups: Backups, request: RestoreRequest, selection: Selection) -> tuple[RestorePlan, Sequence[SelectedSource]]:
+def _plan_steps(
+    backups: Backups, request: RestoreRequest, selection: Selection
+) -> tuple[RestorePlan, Sequence[SelectedSource]]:
     """Return a plan with its steps, and the backups that it reads."""
     if request.operation is Operation.EXTRACT:
         return empty_plan(backups.config, request), selection.requested
@@ -139,17 +125,13 @@ def _plan_table(config: Config, request: RestoreRequest, databases: Sequence[Sel
     database, *others = databases
     restorer = kind_of(database.source).restorer
     if others or not isinstance(restorer, TableRestorer):
-        raise UsageError(f"{' '.join(request.only)} selects {len(databases)} databases", "name one: database/NAME:TABLE")
+        raise UsageError(
+            f"{' '.join(request.only)} selects {len(databases)} databases", "name one: database/NAME:TABLE"
+        )
 
     table = TableRequest(table=request.table, new_name=request.new_name, where=request.where)
     step = restorer.table_step(database.source.name, table)
     return empty_plan(config, request).replace(steps=(step,))
-
-
-
-
-
-
 
 
 def complete_draft(draft: PlanDraft) -> RestorePlan:
@@ -229,28 +211,10 @@ def planned_sources(chosen: Iterable[SelectedSource]) -> tuple[PlannedSource, ..
     now = SystemClock().now()
     return tuple(
         PlannedSource(
-            source=choice.source.name, point=choice.point.id, age=round((now - choice.point.created).total_seconds()), size=choice.source.size
+            source=choice.source.name,
+            point=choice.point.id,
+            age=round((now - choice.point.created).total_seconds()),
+            size=choice.source.size,
         )
         for choice in chosen
     )
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-

@@ -9,8 +9,8 @@ the final plan. An ``Attempt`` recovers with a journal, and ``recovering`` does 
 """
 
 from __future__ import annotations
-import logging
 
+import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -90,7 +90,7 @@ def _plan_with_recovery(backups: Backups, request: RestoreRequest) -> RestorePla
 def plan_restore(backups: Backups, request: RestoreRequest) -> RestorePlan:
     """Return the plan for the backups as they are, unless it has a gap that the user has not accepted.
 
-    The refusal names all losses, because ``--accept-data-loss`` would accept all of them.
+    The refusal names all losses, because ``--allow-data-loss`` would accept all of them.
 
     Raises:
         ConfigurationError: a backup is in a vault that is no longer configured.

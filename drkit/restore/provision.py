@@ -5,7 +5,6 @@ settings still refer to the old addresses.
 """
 
 from __future__ import annotations
-from drkit.steps.results import Reminder
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -23,6 +22,7 @@ from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_contents import PlannedMachine, Role
 from drkit.steps.plan_draft import PlanDraft
 from drkit.steps.request import RestoreMode
+from drkit.steps.results import Reminder
 from drkit.target.admin_api import admin_api
 from drkit.target.infrastructure import HETZNER, Infrastructure
 from drkit.target.machines import NETWORK_STEP_ID, CreatedServer, NewNode, TargetMachines, ip_family, server_step_id
@@ -114,7 +114,8 @@ class CreateServer(Step):
             raise PreflightFailed(
                 f"{', '.join(missing)}: created by this restore, but no longer exists",
                 f"delete the remaining resources with drkit teardown --to {context.plan.target}, then restore again"
-                " without --resume", explains_resume=True,
+                " without --resume",
+                explains_resume=True,
             )
         for note in infrastructure.provider.check(infrastructure.desired):
             context.reporter.note(note)

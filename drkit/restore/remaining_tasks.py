@@ -1,9 +1,8 @@
 """What is left for the user after a rebuild. The report shows it first."""
 
 from __future__ import annotations
-from drkit.steps.results import Reminder, StepMessage
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from drkit.common.findings import Finding, Severity
 from drkit.restore.fencing import FencedCluster, MovedTraffic
@@ -11,7 +10,7 @@ from drkit.restore.traffic_cutover import UpdatedDns
 from drkit.steps.base import RestorePlan
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.restore_journal import RestoreHistory
-from drkit.steps.results import GivenUp
+from drkit.steps.results import GivenUp, Reminder, StepMessage
 from drkit.target.machines import CreatedServer
 
 NOT_ADOPTED = Finding(subject="adoption", message="the new cluster has no backups yet", hint="drkit adopt")

@@ -1,18 +1,17 @@
 """Checks of a restore's request that need no vault."""
 
 from __future__ import annotations
-from drkit.steps.policies import Operation
-from drkit.steps.request import TableRequest
-from drkit.interfaces.restorer import TableRestorer
 
 import difflib
 
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.config.model import Config
 from drkit.config.sections import Target
+from drkit.interfaces.restorer import TableRestorer
 from drkit.sources.kinds import find_kind
 from drkit.steps.base import RestorePlan
-from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
+from drkit.steps.policies import Operation
+from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest, TableRequest
 
 
 def check_request(config: Config, request: RestoreRequest, *, resuming: bool = False) -> None:
@@ -96,7 +95,9 @@ def get_target(config: Config, to: str) -> Target:
         raise ConfigurationError(f"targets: there is no target {to}", f"did you mean --to {similar[0]}?")
 
     configured = ", ".join(config.targets) or "none"
-    raise ConfigurationError(f"targets: there is no target {to} (configured: {configured})", _new_target_hint(config, to))
+    raise ConfigurationError(
+        f"targets: there is no target {to} (configured: {configured})", _new_target_hint(config, to)
+    )
 
 
 def _new_target_hint(config: Config, name: str) -> str:

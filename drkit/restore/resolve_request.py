@@ -1,8 +1,6 @@
 """Turning the selectors of a request into full names, and finding the point that has the selected items."""
 
 from __future__ import annotations
-from drkit.steps.policies import Operation
-from drkit.restore.undo_request import as_live_request, as_table_request, is_one_table
 
 import shlex
 from collections.abc import Iterator
@@ -11,8 +9,10 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.interfaces.restorer import Contents, TableRestorer
 from drkit.restore.open_backups import Backups
+from drkit.restore.undo_request import as_live_request, as_table_request, is_one_table
 from drkit.sources.kinds import find_kind, kind_of
 from drkit.sources.selectors import ResolvedSelector, expand_selector, known_sources, resolve_archived
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest, parse_paths
 from drkit.vault.points.selection import SelectedSource
 

@@ -1,36 +1,32 @@
 """``drkit restore``: start a restore, resume one, or preview either."""
 
 from __future__ import annotations
-import logging
-from drkit.restore.assess_plan import require_ready
-from drkit.restore.prepare import plan_restore, prepare
-from drkit.steps.policies import ExistingData, Operation
-from drkit.steps.plan_findings import PlanCode
 
-from drkit.common.errors import LossNotAccepted, PreflightFailed
+import logging
+
+from drkit.common.errors import PreflightFailed
 from drkit.common.findings import Finding
 from drkit.common.progress import Confirm, Reporter
 from drkit.config.model import Config
-from drkit.restore.assess_plan import assess_plan, probe_target
+from drkit.restore.assess_plan import assess_plan, probe_target, require_ready
 from drkit.restore.attempt import start_attempt
 from drkit.restore.fencing import Fence, check_takeover
 from drkit.restore.live_changes import LiveData, list_changes
 from drkit.restore.open_backups import Backups, open_backups
-from drkit.restore.planner import build_first_plan, build_plan
+from drkit.restore.prepare import plan_restore, prepare
 from drkit.restore.previous_runs import find_resumable, read_previous
 from drkit.restore.report import PlanPreview, RestoreReport
 from drkit.restore.request_checks import check_given_up, check_request
-from drkit.restore.resolve_request import require_items, resolve_request
 from drkit.sources.selectors import expand_selector
 from drkit.steps.base import RestorePlan
+from drkit.steps.plan_findings import PlanCode
+from drkit.steps.policies import ExistingData, Operation
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import read_history
 from drkit.steps.restore_summaries import RestoreSummary
 from drkit.vault.site import Site
 
 _log = logging.getLogger(__name__)
-
-
 
 
 def restore(site: Site, request: RestoreRequest, confirm: Confirm, reporter: Reporter) -> RestoreReport:
@@ -142,9 +138,6 @@ def _find_interrupted(config: Config, request: RestoreRequest) -> tuple[RestoreS
 def _approve(backups: Backups, plan: RestorePlan, confirm: Confirm) -> None:
     require_ready(backups, plan)
     _confirm_consequences(backups.config, plan, plan.request, confirm)
-
-
-
 
 
 def _confirm_consequences(config: Config, plan: RestorePlan, given: RestoreRequest, confirm: Confirm) -> None:

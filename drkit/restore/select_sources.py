@@ -6,8 +6,8 @@ at once.
 """
 
 from __future__ import annotations
-import logging
 
+import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -20,7 +20,13 @@ from drkit.sources.kinds import KINDS, kind_of
 from drkit.steps.plan_findings import gap_finding
 from drkit.steps.policies import Operation
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
-from drkit.vault.points.selection import RecoverySet, SelectedSource, align_with_source, require_configured_vaults, select_point
+from drkit.vault.points.selection import (
+    RecoverySet,
+    SelectedSource,
+    align_with_source,
+    require_configured_vaults,
+    select_point,
+)
 
 _log = logging.getLogger(__name__)
 

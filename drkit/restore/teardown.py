@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from drkit.cluster import health_urls
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.progress import Confirm, Reporter
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.providers import factory, naming
 from drkit.providers.base import Provider, ResourceResult
-from drkit.restore import old_cluster
-from drkit.cluster import health_urls
 from drkit.restore.fencing import Fence
 from drkit.restore.previous_runs import find_destroyable, read_previous
 from drkit.restore.request_checks import get_target

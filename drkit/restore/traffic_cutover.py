@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from operator import not_
 
+from drkit.cluster import health_urls
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
@@ -18,8 +19,6 @@ from drkit.config.health_section import HealthUrl
 from drkit.config.sections import DnsName
 from drkit.providers.base import CREATED, HEALTHY, DnsRecordSet, TargetHealth
 from drkit.providers.plugins import default_balancer
-from drkit.restore import old_cluster
-from drkit.cluster import health_urls
 from drkit.restore.fencing import CutoverStep, MovedTraffic
 from drkit.steps.base import RestoreContext, Step, StepCall, StepCategory
 from drkit.steps.plan_draft import PlanDraft

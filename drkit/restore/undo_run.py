@@ -11,39 +11,32 @@ A single table needs neither rule, because it is created beside the live one in 
 """
 
 from __future__ import annotations
+
 import logging
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import datetime
-from drkit.interfaces.restorer import CreatedTable, RestoredTable
-from drkit.steps.policies import Operation
-from drkit.steps.executor import run_without_journal
-from drkit.steps.restore_summaries import restore_time
-from drkit.restore.undo_request import is_one_table
-
-from collections.abc import Callable, Iterator
 from itertools import takewhile
 
 from drkit.backup.settle_shrinkage import settle_shrinkage
-from drkit.common.errors import UsageError
 from drkit.common.progress import Reporter
 from drkit.common.values import Value
-from drkit.interfaces.restorer import TableRestorer
-from drkit.restore.assess_plan import assess_plan
+from drkit.interfaces.restorer import CreatedTable, RestoredTable
+from drkit.restore.assess_plan import assess_plan, require_ready
 from drkit.restore.attempt import start_attempt
 from drkit.restore.live_changes import LiveData, list_changes, removal_commands
-from drkit.restore.open_backups import Backups, open_backups
+from drkit.restore.open_backups import Backups
 from drkit.restore.prepare import Preparation, build_first_plan, plan_restore, prepare, recovering
 from drkit.restore.previous_runs import read_previous
 from drkit.restore.report import RestoreReport
-from drkit.restore.request_checks import check_options
-from drkit.restore.resolve_request import resolve_request
-from drkit.restore.assess_plan import require_ready
-from drkit.restore.undo_points import choose_points
-from drkit.sources.kinds import find_kind
+from drkit.restore.undo_request import is_one_table
 from drkit.sources.selectors import known_sources, resolve_archived
 from drkit.steps.base import RestorePlan
+from drkit.steps.executor import run_without_journal
 from drkit.steps.plan_contents import PlannedChange, PlannedSource
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
+from drkit.steps.restore_summaries import restore_time
 from drkit.target.live_objects import AlsoDeleted
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.model import Point
@@ -146,9 +139,6 @@ def _compare_with_live(preparation: Preparation) -> tuple[RestorePlan, UndoPrevi
 
     plan = build_first_plan(backups, request)
     return plan, _preview(backups, plan)
-
-
-
 
 
 def _preview(backups: Backups, plan: RestorePlan) -> UndoPreview:

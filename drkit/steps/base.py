@@ -4,10 +4,6 @@ To add a step, derive a class from ``Step`` next to its subject, and add it to a
 """
 
 from __future__ import annotations
-from drkit.steps.policies import Policies
-from drkit.common.findings import Finding
-from drkit.steps.plan_findings import PlanCode, messages_of, with_code
-from drkit.steps.results import Reminder
 
 import shlex
 import threading
@@ -23,18 +19,22 @@ from typing import Annotated, Any, ClassVar, TypeVar, cast
 from pydantic import PlainSerializer, PlainValidator, computed_field
 
 from drkit.common.errors import DrkitError, NoSuchPoint, TargetNotEmpty, UsageError
+from drkit.common.findings import Finding
 from drkit.common.progress import Reporter, Task
 from drkit.common.text_format import shorten
 from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
 from drkit.steps.plan_contents import DataLocation, PendingData, PlannedChange, PlannedMachine, PlannedSource
+from drkit.steps.plan_findings import PlanCode, messages_of, with_code
+from drkit.steps.policies import Policies
 from drkit.steps.recovered_points import RECOVERED
 from drkit.steps.request import LATEST, RestoreMode, RestoreRequest
 from drkit.steps.results import (
     GivenUp,
     OldDnsRecord,
     RecoveredPoints,
+    Reminder,
     StepMessage,
     StepResult,
     UnrestoredItem,
@@ -232,10 +232,6 @@ class RestorePlan(Value):
     pending: PendingData = PendingData()
     is_provisional: bool = False
     """The plan's recovery steps have not run yet. Nothing else runs until then."""
-    losses: tuple[str, ...] = ()
-    """The reasons why the plan needs ``--allow-data-loss``."""
-    choices: tuple[str, ...] = ()
-    """How the user can avoid those losses."""
     overwrites: tuple[str, ...] = ()
     """The sources that replace data which may be newer than the backup."""
     skipped: tuple[str, ...] = ()
@@ -270,7 +266,7 @@ class RestorePlan(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def losses(self) -> tuple[str, ...]:
-        """The reasons why the plan needs ``--accept-data-loss``."""
+        """The reasons why the plan needs ``--allow-data-loss``."""
         return messages_of(self.findings, PlanCode.GAP, PlanCode.LOSS)
 
     @computed_field  # type: ignore[prop-decorator]

@@ -4,7 +4,6 @@ If an archive is unreadable, the preflight or the step is repeated with another 
 """
 
 from __future__ import annotations
-from drkit.steps.results import StepMessage
 
 import threading
 from collections import Counter
@@ -27,7 +26,7 @@ from drkit.steps.early_start import EarlyStarts
 from drkit.steps.give_up import run_or_give_up, run_with_deadline
 from drkit.steps.restore_journal import CopiesEntry, RestoreEntry, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.results import StepResult
+from drkit.steps.results import StepMessage, StepResult
 from drkit.vault.copies.copied_vault import used_copies
 
 MAX_PARALLEL_STEPS = 16

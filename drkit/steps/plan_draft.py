@@ -1,9 +1,6 @@
 """A plan in the making. Each restorer adds its steps to phases, and ``drkit.restore.step_order`` orders those."""
 
 from __future__ import annotations
-from drkit.steps.policies import Policies
-from drkit.common.findings import Finding
-from drkit.steps.plan_findings import PlanCode
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
@@ -12,10 +9,13 @@ from enum import Enum, auto
 from typing import Any, TypeVar, cast
 
 from drkit.common.errors import UsageError
+from drkit.common.findings import Finding
 from drkit.config.model import Config
 from drkit.config.sections import Target
 from drkit.steps.base import Step
 from drkit.steps.plan_contents import PendingData, PlannedMachine
+from drkit.steps.plan_findings import PlanCode
+from drkit.steps.policies import Policies
 from drkit.steps.request import RestoreMode, RestoreRequest
 from drkit.vault.points.descriptor import Descriptor, SourceEntry
 

@@ -13,9 +13,9 @@ class PlanCode(StrEnum):
     """The codes of a plan's findings."""
 
     GAP = auto()
-    """A part of the requested backups cannot be used. Even ``--plan`` needs ``--accept-data-loss``."""
+    """A part of the requested backups cannot be used. Even ``--plan`` needs ``--allow-data-loss``."""
     LOSS = auto()
-    """The plan leaves data behind. It is shown, but runs only with ``--accept-data-loss``."""
+    """The plan leaves data behind. It is shown, but runs only with ``--allow-data-loss``."""
     CHOICE = auto()
     """A way to lose less that concerns no single loss."""
     WARNING = auto()

@@ -40,7 +40,7 @@ class Policies:
     isolates_workloads: bool = False
     """Nothing may reach a live system: no VPN, autoscaler or custom restore command, and no live namespace."""
     asks_before_loss: bool = True
-    """A plan that gives less than another could needs ``--accept-data-loss``. Otherwise that is only a warning."""
+    """A plan that gives less than another could needs ``--allow-data-loss``. Otherwise that is only a warning."""
     searches_for_deleted: bool = False
     """What the newest backup does not have is taken from the last one that has it."""
     creates_unused_roles: bool = True

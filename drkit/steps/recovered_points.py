@@ -55,7 +55,11 @@ def read_recovered_point(point: str) -> Point:
     for directory in _root().glob(f"{point}.*"):
         if descriptor := recovered_descriptor(directory).read():
             return Point(descriptor.summarize(), {}, recovered=descriptor)
-    raise NoSuchPoint(f"the recovered data of {point} is no longer on this machine", "start again without --resume", explains_resume=True)
+    raise NoSuchPoint(
+        f"the recovered data of {point} is no longer on this machine",
+        "start again without --resume",
+        explains_resume=True,
+    )
 
 
 def remove_recovered_points(in_use: Callable[[], Collection[str]]) -> None:

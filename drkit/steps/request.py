@@ -1,7 +1,6 @@
 """What the user requests of a restore."""
 
 from __future__ import annotations
-from drkit.steps.policies import Operation, Policies, decide_policies
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from drkit.common.text_format import printable_name
 from drkit.common.values import Ref, Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import Target
+from drkit.steps.policies import Operation, Policies, decide_policies
 
 LATEST = "latest"
 FROM_BACKUP = "backup"

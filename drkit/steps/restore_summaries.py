@@ -131,7 +131,8 @@ def read_entries(path: Path, declared: Any) -> tuple[Any, ...]:
     except ValueError as error:
         raise PreflightFailed(
             f"cannot read the journal of restore {path.stem}: another version of drkit wrote it",
-            "use that version, or start a new restore without --resume", explains_resume=True,
+            "use that version, or start a new restore without --resume",
+            explains_resume=True,
         ) from error
 
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit.config.sections import LIVE_TARGET
 from drkit.restore import live_changes
 from drkit.restore.extract_files import extract
 from drkit.restore.run import restore

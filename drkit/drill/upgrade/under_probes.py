@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from drkit.cluster.health_urls import check_health_url
 from drkit.cluster.views.pods import PodView
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
@@ -32,7 +33,6 @@ from drkit.drill.scenario_model import (
 from drkit.drill.snapshot import SNAPSHOT_VIEWS, ClusterSnapshot
 from drkit.drill.target_cluster import DrillCluster
 from drkit.drill.verdict import Verdict
-from drkit.cluster.health_urls import check_health_url
 
 NOT_READY = "not ready"
 NOT_PROBED = "not probed"

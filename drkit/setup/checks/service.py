@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from drkit.cluster.health_urls import check_health_url
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.check_runner import CheckSpec, passed, skipped, warning
@@ -20,7 +21,6 @@ from drkit.drill.faults.revert_watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.plugins import is_disposable
-from drkit.cluster.health_urls import check_health_url
 from drkit.service.monitor import prometheus
 from drkit.setup.discover import probe_url
 

@@ -174,7 +174,9 @@ class Databases(SourceKind[DumpDetails], ContinuousKind, BrowsableKind):
         from drkit.sources.postgres.restore.point_in_time import RecoverFromWal
 
         target = config.targets.get(request.target)
-        rebuilds = target is not None and request.policies.succeeds_old_cluster and not (target.databases_only or request.only)
+        rebuilds = (
+            target is not None and request.policies.succeeds_old_cluster and not (target.databases_only or request.only)
+        )
 
         # A rebuild clones the recovered files. That is no option if a database is to come from another time.
         mixes_times = any(source.startswith(self.name) for source, _ in request.take)

@@ -69,7 +69,11 @@ class VolumeRestorer(Restorer):
 def require_workload_copy(draft: PlanDraft, source: SourceEntry) -> None:
     """Raise ``UsageError`` if a rehearsal in the live cluster would load a source into the live workload."""
     namespace = source.name.split("/")[1]
-    if draft.policies.isolates_workloads and not draft.mode.is_rebuild and namespace not in selected_namespaces(draft.request):
+    if (
+        draft.policies.isolates_workloads
+        and not draft.mode.is_rebuild
+        and namespace not in selected_namespaces(draft.request)
+    ):
         raise UsageError(f"a rehearsal of {source.name} needs a copy of its workload: add --only manifests/{namespace}")
 
 

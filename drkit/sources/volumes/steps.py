@@ -6,7 +6,6 @@ volumes that shared a node stay together.
 """
 
 from __future__ import annotations
-from drkit.steps.policies import ExistingData
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -30,6 +29,7 @@ from drkit.sources.volumes.files import RestoredFiles, archive_arguments, open_r
 from drkit.sources.volumes.node_agent import NodeAgent
 from drkit.steps.base import ConcurrencyLimit, RestoreContext, Step, StepCall
 from drkit.steps.plan_contents import DataLocation, PlannedChange
+from drkit.steps.policies import ExistingData
 from drkit.steps.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.steps.results import StepResult
 from drkit.target.admin_api import admin_api

@@ -16,13 +16,11 @@ from drkit.common.errors import DrkitError, UsageError
 from drkit.common.findings import Finding
 from drkit.common.text_format import printable
 from drkit.common.values import Timestamp, Value
-from drkit.config.sections import LIVE_TARGET
-from drkit.restore.extract_files import preview_table
 from drkit.restore.run import preview_restore
 from drkit.restore.undo_run import UndoPreview, preview_undo, selects_table
 from drkit.sources.kinds import kind_of, list_items
 from drkit.steps.plan_contents import PlannedSource
-from drkit.steps.request import LATEST, RestoreRequest, TableRequest
+from drkit.steps.request import LATEST, RestoreRequest
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 from drkit.web.pages.browse import has_tables, list_backups
 

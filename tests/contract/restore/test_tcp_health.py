@@ -1,7 +1,6 @@
 """TCP services under ``health``: a restore, the fence and a drill all require the banner."""
 
 from __future__ import annotations
-from drkit.cluster import health_urls
 
 import asyncio
 import socket
@@ -15,6 +14,8 @@ from typing import Any, cast
 
 import pytest
 
+from drkit.cluster import health_urls
+from drkit.cluster.health_urls import check_health_url, describe_outage, probe_health_urls
 from drkit.config.health_section import HealthUrl
 from drkit.drill.choose_targets import resolve_probes
 from drkit.drill.measurement import ProbeContext, connect_probes
@@ -22,8 +23,6 @@ from drkit.drill.probes.__main__ import create_client
 from drkit.drill.probes.client import RequestFailed, TunnelAddresses
 from drkit.drill.scenario_model import HttpProbeSpec
 from drkit.drill.snapshot import ClusterSnapshot
-from drkit.restore import old_cluster
-from drkit.cluster.health_urls import check_health_url, describe_outage, probe_health_urls
 from drkit_lab.workload.artifacts import generate_certificate
 
 GREETING = b"220 mail.example ESMTP\r\n"

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from drkit.cluster.health_urls import check_health_url
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.config.health_section import HealthUrl
 from drkit.providers.base import DesiredFloatingIp, DnsRecordSet, OldServer
 from drkit.restore import teardown
 from drkit.restore.fencing import FencedCluster, MovedTraffic, probe_old_cluster
-from drkit.cluster.health_urls import check_health_url
 from drkit.restore.traffic_cutover import CheckHealth
 from drkit.steps.restore_journal import StatusEntry
 from drkit.steps.restore_summaries import RunStatus

@@ -18,9 +18,9 @@ from docker import DockerClient
 from hcloud.images import Image
 from hcloud.server_types import ServerType
 
+from drkit.cluster.health_urls import check_health_url
 from drkit.cluster.nodes.local_firewall import IPV6_UNIT
 from drkit.config.health_section import HealthUrl
-from drkit.cluster.health_urls import check_health_url
 from drkit_lab import containers, docker_engine, running
 from drkit_lab.generated_files import IMAGE, RESOLV_CONF, SERVER_TYPE, ContainerFile
 from drkit_lab.hetzner_api.container_backend import serve_lab_api

@@ -56,9 +56,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         result = " ".join(site.run("restore", "--to", "spare", "--at", good.isoformat()).out.split())
         assert result.endswith(f"; state of {format_timestamp(good)} from the WAL; row counts match the backup")
         assert shop.restored() == ["good"]
-        site.run(
-            "undo", "database/shop:notes", "--as", "back", "--at", good.isoformat()
-        )
+        site.run("undo", "database/shop:notes", "--as", "back", "--at", good.isoformat())
         assert shop.sql("select array_agg(note) from back") == ["good"]
         shop.write("last")
         lsn = shop.sql("select pg_current_wal_lsn()::text")

@@ -46,9 +46,7 @@ def here(*names: str, **options: Any) -> RestoreRequest:
 
 
 def undo(wiki: LiveWiki, *names: str, reporter: PlainReporter | None = None, **options: Any) -> UndoResult:
-    result = undo_run.undo(
-        wiki.site, here(*names, **options), lambda _: None, reporter or PlainReporter()
-    )
+    result = undo_run.undo(wiki.site, here(*names, **options), lambda _: None, reporter or PlainReporter())
     assert result.report is None or result.report.partial == ()
     return result
 

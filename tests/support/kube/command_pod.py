@@ -1,7 +1,6 @@
 """A workload whose pod runs real programs on this machine, for command sources."""
 
 from __future__ import annotations
-from drkit.steps.plan_findings import PlanCode
 
 import hashlib
 import os
@@ -20,6 +19,7 @@ from drkit.config.command_section import CommandSourceConfig
 from drkit.sources.commands.dump_step import LoadDump, LoadedDump
 from drkit.sources.commands.source import CommandSource
 from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.plan_findings import PlanCode
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution

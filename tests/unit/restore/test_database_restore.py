@@ -1,11 +1,6 @@
 """Database restore planning, the journal, and reading archives from a vault."""
 
 from __future__ import annotations
-from drkit.sources.postgres.restore.target_database import match_database
-from drkit.restore.planner import build_plan
-from drkit.steps.plan_findings import PlanCode, with_code
-from drkit.steps.policies import Operation
-from drkit.common.errors import ConfigurationError
 
 import hashlib
 import io
@@ -32,13 +27,17 @@ from drkit.common.errors import (
 from drkit.common.progress import PlainReporter
 from drkit.restore import extract_files
 from drkit.restore.open_backups import Backups
+from drkit.restore.planner import build_plan
 from drkit.restore.prepare import plan_restore
 from drkit.sources.commands.dump_step import LoadedDump
 from drkit.sources.k3s.restore.node_steps import RemoveStaleObjects
 from drkit.sources.objects.restore.steps import ApplyManifests
-from drkit.sources.postgres.restore import database_plan, database_steps
+from drkit.sources.postgres.restore import database_steps
 from drkit.sources.postgres.restore.database_steps import CreateRoles, LoadDatabase
+from drkit.sources.postgres.restore.target_database import match_database
 from drkit.steps.base import RestorePlan, Step
+from drkit.steps.plan_findings import PlanCode, with_code
+from drkit.steps.policies import Operation
 from drkit.steps.request import RestoreRequest
 from drkit.steps.restore_journal import StatusEntry, read_history
 from drkit.steps.restore_summaries import RunStatus, journal_paths, read_summaries
@@ -151,7 +150,9 @@ def test_complete_source_can_be_restored_from_incomplete_point() -> None:
     ("unusable", "refusal"),
     [(failed("database/b"), PreflightFailed), (source("database/b").replace(vault="former"), ConfigurationError)],
 )
-def test_gap_is_a_finding_that_has_to_be_accepted(operation: Operation, unusable: SourceEntry, refusal: type[DrkitError]) -> None:
+def test_gap_is_a_finding_that_has_to_be_accepted(
+    operation: Operation, unusable: SourceEntry, refusal: type[DrkitError]
+) -> None:
     backups = _planning(source("database/a"), unusable)
     request = RestoreRequest(operation=operation, target="spare", point=point_id(NOON))
 

@@ -1,8 +1,6 @@
 """The restore report: built from the journal across attempts and rendered as text, JSON and HTML."""
 
 from __future__ import annotations
-from drkit.steps.plan_findings import PlanCode
-from drkit.steps.results import Reminder
 
 import json
 import re
@@ -27,10 +25,11 @@ from drkit.restore.report import AttemptReport, PlanPreview, RestoreReport
 from drkit.service.read_status import measures_rto, read_latest_restores
 from drkit.steps.base import RestorePlan, Step, StepCategory
 from drkit.steps.plan_contents import PlannedSource
+from drkit.steps.plan_findings import PlanCode
 from drkit.steps.request import RestoreMode
 from drkit.steps.restore_journal import AttemptEntry, RestoreEntry, RestoreHistory, StatusEntry
 from drkit.steps.restore_summaries import RunStatus
-from drkit.steps.results import StepMessage, StepResult
+from drkit.steps.results import Reminder, StepMessage, StepResult
 from tests.support import html_checks
 from tests.support.builders import NOON
 from tests.support.restore.planning import config, reference_plan
@@ -82,7 +81,12 @@ class _Journal:
 def _plan(*extra: Step) -> RestorePlan:
     drawn = (PlannedSource("datastore", "20260301T030000Z-abc123", 18_000, 12_000_000),)
     plan = reference_plan()
-    return plan.replace(steps=(*plan.steps, *extra), sources=drawn, skipped=(), findings=PlanCode.WARNING.findings("the <b>plan</b> warns"))
+    return plan.replace(
+        steps=(*plan.steps, *extra),
+        sources=drawn,
+        skipped=(),
+        findings=PlanCode.WARNING.findings("the <b>plan</b> warns"),
+    )
 
 
 def _resumed() -> RestoreReport:

@@ -1,16 +1,16 @@
 """What the options of a restore still mean when it is resumed."""
 
 from __future__ import annotations
-from drkit.cluster import health_urls
 
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from drkit.cluster import health_urls
 from drkit.common.errors import TargetNotEmpty
 from drkit.common.progress import PlainReporter
-from drkit.restore import old_cluster, run
+from drkit.restore import run
 from drkit.restore.attempt import Attempt
 from drkit.restore.fencing import Fence
 from drkit.steps.base import RestorePlan

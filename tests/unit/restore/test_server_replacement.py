@@ -202,7 +202,9 @@ def test_unhealthy_and_unknown_targets_are_reported() -> None:
 
 def test_changed_addresses_and_certificates_are_reported() -> None:
     assert list(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.2"])) == []
-    assert "w1 (10.0.0.2) is now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"])).detail
+    assert (
+        "w1 (10.0.0.2) is now at 10.0.0.9" in next(provision.address_reminders("w1", ["10.0.0.2"], ["10.0.0.9"])).detail
+    )
     assert any("new certificates" in str(line) for line in provision.api_reminders("manifests", ["10.0.0.9"]))
     assert not any("new certificates" in str(line) for line in provision.api_reminders("etcd", ["10.0.0.9"]))
 

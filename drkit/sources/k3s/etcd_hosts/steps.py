@@ -178,8 +178,8 @@ class RestoreExternalEtcd(MachineStep):
             install_k3s.enable_unit(node, "etcd")
         self._wait_until_healthy(call, nodes)
         call.reissue(
-            "certificates of other clients of etcd", f"it has a new CA for {VALID_YEARS} years,"
-            f" {settings.AUTHORITY_PATH} on {nodes[0].name}"
+            "certificates of other clients of etcd",
+            f"it has a new CA for {VALID_YEARS} years, {settings.AUTHORITY_PATH} on {nodes[0].name}",
         )
 
     def _wait_until_healthy(self, call: StepCall, members: Sequence[Node]) -> None:

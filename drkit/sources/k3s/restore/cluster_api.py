@@ -88,7 +88,7 @@ def remove_stale_objects(api: KubeApi, request: CleanupRequest) -> CleanupPlan:
                 if operation.description not in refused:
                     perform_operation(api, operation)
             except KubeRefused as error:
-                if error.transient or not operation.description.startswith(stale_objects.CLAIMS.kind):
+                if error.transient or operation.kind != stale_objects.CLAIMS.kind:
                     raise
                 refused[operation.description] = error.reason
         if cleanup.operations:

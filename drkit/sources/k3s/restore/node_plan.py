@@ -145,7 +145,10 @@ def _vpn_steps(draft: PlanDraft, files: Iterable[str]) -> Iterator[Step]:
     sources = [draft.sources[name] for name in files if name]
     if any(map(has_wireguard, sources)):
         yield StartWireguard()
-    if any(ServerFilesDetails.of(source).uses_tailscale for source in sources) and not draft.policies.isolates_workloads:
+    if (
+        any(ServerFilesDetails.of(source).uses_tailscale for source in sources)
+        and not draft.policies.isolates_workloads
+    ):
         yield JoinTailnet()
 
 

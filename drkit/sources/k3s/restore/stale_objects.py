@@ -168,14 +168,16 @@ def _path(kind: Resource, obj: Object) -> str:
 
 def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operation]:
     if patch is not None:
-        yield Operation("patch", _path(kind, obj), _describe(kind, obj), patch)
+        yield Operation("patch", _path(kind, obj), _describe(kind, obj), patch, kind=kind.kind)
 
 
 def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
     """Delete an object and its finalizers, which would wait for stopped controllers or an old node."""
     if obj["metadata"].get("finalizers"):
         yield from _patch(kind, obj, _NO_FINALIZERS)
-    yield Operation("delete", _path(kind, obj), _describe(kind, obj), uid=obj["metadata"].get("uid", ""))
+    yield Operation(
+        "delete", _path(kind, obj), _describe(kind, obj), uid=obj["metadata"].get("uid", ""), kind=kind.kind
+    )
 
 
 def _update_record(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
@@ -196,7 +198,13 @@ def _record_claims(
         if name not in recorded:
             packed = base64.b64encode(zlib.compress(json.dumps(obj).encode())).decode()
             record = build_restore_record(request.restore, name, object=packed)
-            yield Operation("apply", _path(CONFIG_MAPS, record), f"{obj['kind']} {fields.qualified_name(obj)}", record)
+            yield Operation(
+                "apply",
+                _path(CONFIG_MAPS, record),
+                f"{obj['kind']} {fields.qualified_name(obj)}",
+                record,
+                kind=obj["kind"],
+            )
 
 
 def _record_name(obj: Object) -> str:
@@ -369,7 +377,7 @@ def _recreate_claims(
     for record, obj in sorted(to_recreate.items(), key=lambda item: item[1]["kind"] != VOLUMES.kind):
         kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
         if fields.namespaced_name(obj) not in existing:
-            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj)
+            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj, kind=kind.kind)
         else:
             yield Operation("delete", CONFIG_MAPS.object_path(_KUBE_SYSTEM, record), f"ConfigMap {record}")
 

@@ -18,13 +18,15 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
+from pydantic import Json
+
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresInstance
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
 from drkit.cluster.views.postgres import CLUSTER_LABEL
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
-from drkit.common.values import Ref
+from drkit.common.values import Ref, Value
 from drkit.common.waiting import NotReady, wait_for
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
@@ -121,7 +123,9 @@ def _try_apply(api: KubeApi, cluster: Ref, restore_id: str, replacement: Replace
         raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
     replacement = replacement or read_replacement(api, cluster, restore_id)
     if replacement is None:
-        raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume", explains_resume=True)
+        raise RestoreFailed(
+            f"no manifest was recorded for Cluster {cluster}", "start again without --resume", explains_resume=True
+        )
     try:
         api.apply(path, replacement.cluster, dry_run=False)
     except KubeRefused as error:
@@ -174,6 +178,16 @@ def build_record(cluster: Ref, replacement: ReplacementCluster, restore_id: str,
     }
 
 
+class _RecordData(Value):
+    """The data of that ConfigMap. It can hold only strings, so the other values are JSON text."""
+
+    cluster: Json[Object]
+    database: str
+    owner: str
+    warnings: Json[tuple[str, ...]]
+    volumes: Json[frozenset[str]]
+
+
 def read_replacement(api: KubeApi, cluster: Ref, restore_id: str) -> ReplacementCluster | None:
     """Return the replacement that ``remove_old_cluster`` recorded during this restore, if any."""
     return recorded_replacement(get_if_exists(api, record_path(cluster)), restore_id)
@@ -183,17 +197,16 @@ def recorded_replacement(record: Object | None, restore_id: str) -> ReplacementC
     """Return the replacement in a record, or None unless this restore wrote the record."""
     if record is None or not is_created_by(record, restore_id):
         return None
-    data = record["data"]
-    return ReplacementCluster(
-        json.loads(data["cluster"]), data["database"], data["owner"], tuple(json.loads(data["warnings"]))
-    )
+
+    data = _RecordData.model_validate(record["data"])
+    return ReplacementCluster(data.cluster, data.database, data.owner, data.warnings)
 
 
 def recorded_volumes(record: Object | None, restore_id: str) -> frozenset[str]:
     """Return the names of the volumes that this restore recorded for deletion."""
     if record is None or not is_created_by(record, restore_id):
         return frozenset()
-    return frozenset(json.loads(record["data"]["volumes"]))
+    return _RecordData.model_validate(record["data"]).volumes
 
 
 def is_created_by(obj: Object, restore_id: str) -> bool:

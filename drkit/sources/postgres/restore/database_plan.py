@@ -1,25 +1,16 @@
 """Planning the steps that restore PostgreSQL databases and their roles."""
 
 from __future__ import annotations
-from drkit.sources.postgres.restore.table_step import RestoreTable
-from drkit.sources.postgres.restore.target_database import match_database
-from drkit.steps.plan_findings import gap_finding
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
-from tempfile import gettempdir
 
-from drkit.cluster.kube.connect import connect_cluster
-from drkit.cluster.sql.connection import APPLICATION_NAME
 from drkit.common.errors import ConfigurationError, PreflightFailed, UsageError
-from drkit.common.progress import Task
 from drkit.common.values import Ref
-from drkit.config.sections import DsnDatabase, LiveTarget
-from drkit.interfaces.restorer import RestoredTable, Restorer, TableRestorer
+from drkit.config.sections import LiveTarget
+from drkit.interfaces.restorer import Restorer, TableRestorer
 from drkit.sources.objects.details import ExportDetails
-from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.details import DumpDetails, GlobalsDetails
 from drkit.sources.postgres.dsn_databases import read_dsn
 from drkit.sources.postgres.restore import single_table
@@ -34,10 +25,10 @@ from drkit.sources.postgres.restore.database_steps import (
     VerifyDatabase,
     other_name,
 )
-from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
-from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
-from drkit.steps.base import RestoreContext
+from drkit.sources.postgres.restore.table_step import RestoreTable
+from drkit.sources.postgres.restore.target_database import match_database
 from drkit.steps.plan_draft import PlanDraft, RestorePhase
+from drkit.steps.plan_findings import gap_finding
 from drkit.steps.request import LATEST, RestoreMode, TableRequest
 from drkit.vault.points import selection
 from drkit.vault.points.descriptor import SourceEntry
@@ -65,8 +56,6 @@ class DatabaseRestorer(TableRestorer):
 
     def check_table_names(self, table: TableRequest) -> None:
         single_table.table_names(table)
-
-
 
     def table_step(self, source: str, table: TableRequest) -> RestoreTable:
         return RestoreTable(source=source, request=table)
@@ -97,6 +86,7 @@ def _check_configured_wal(draft: PlanDraft, databases: Iterable[SourceEntry]) ->
             f"the WAL of {names} was archived, but drkit.yaml does not say so: writes after the dump would be lost",
             "add continuous: true to its entry under databases; or restore the dump: --allow-data-loss",
         )
+        draft.findings.append(gap_finding(refusal))
 
 
 def _add_database(draft: PlanDraft, source: SourceEntry, name: str, cluster: Ref | None, after: Sequence[str]) -> None:
@@ -221,9 +211,6 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
         )
 
 
-
-
-
 def is_maintenance(source: str) -> bool:
     """Return whether a source is the ``postgres`` maintenance database of a CloudNativePG cluster."""
     kind, *_, name = source.split("/")
@@ -288,6 +275,3 @@ def _warn_of_owner_code(draft: PlanDraft, databases: Mapping[str, SourceEntry]) 
             f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "
             "unless that user is a superuser and pg_hba.conf lets a new role log in with a password"
         )
-
-
-

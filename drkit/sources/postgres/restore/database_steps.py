@@ -234,7 +234,9 @@ class LoadDatabase(DatabaseStep):
 
         request = context.request
         source = context.sources[self.source]
-        return TargetDatabase(destination, source, swaps=request.policies.swaps_live_data, keeps_properties=bool(request.new_name))
+        return TargetDatabase(
+            destination, source, swaps=request.policies.swaps_live_data, keeps_properties=bool(request.new_name)
+        )
 
     def _find_live_destination(self, context: RestoreContext) -> RestoreDestination | None:
         if self.cluster is None:
@@ -271,7 +273,8 @@ class LoadDatabase(DatabaseStep):
         if missing := sorted({load.database for load in loads} - destinations.keys()):
             raise PreflightFailed(
                 f"target {context.plan.target} no longer has database {', '.join(missing)}, which the plan restores",
-                f"add it to targets.{context.plan.target}.databases again, or start over without --resume", explains_resume=True,
+                f"add it to targets.{context.plan.target}.databases again, or start over without --resume",
+                explains_resume=True,
             )
 
         for load in loads[:PARALLEL_LOADS]:  # Borg connects while the checks run

@@ -188,7 +188,12 @@ class PointInTimeRecovery:
 
     def _report_absence(self, absence: DrkitError) -> None:
         """Without a time, an undo asks for the last state of a dropped database, so that is no loss."""
-        if isinstance(absence, DatabaseDropped) and absence.existed and self._request.policies.searches_for_deleted and not self._request.at:
+        if (
+            isinstance(absence, DatabaseDropped)
+            and absence.existed
+            and self._request.policies.searches_for_deleted
+            and not self._request.at
+        ):
             time = format_timestamp(absence.existed)
             self.warnings.append(
                 f"{absence.message}; it is restored as last seen, at {time}; --at can name a later time"

@@ -44,7 +44,10 @@ def table_names(request: TableRequest) -> tuple[tuple[str, ...], tuple[str, ...]
     old = split_identifiers(request.table)
     new = split_identifiers(request.new_name)
     if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
-        raise UsageError("database/NAME:TABLE and --as each need a table name", "such as: drkit undo database/shop:public.orders --as orders_old")
+        raise UsageError(
+            "database/NAME:TABLE and --as each need a table name",
+            "such as: drkit undo database/shop:public.orders --as orders_old",
+        )
     old = ("public", *old)[-2:]
     return old, (old[0], *new)[-2:]
 

@@ -214,7 +214,8 @@ def require_verified(session: SqlSession, server: DatabaseServer, database: str)
             f"{server.display_name}: staging database {staging_name(server.database)} "
             "is not the one that was verified: "
             "a failover or another restore has replaced it",
-            "start again without --resume", explains_resume=True,
+            "start again without --resume",
+            explains_resume=True,
         )
 
 

@@ -1,7 +1,6 @@
 """Connections to a target database, its preflight checks, and retries on the new primary after a failover."""
 
 from __future__ import annotations
-from collections.abc import Sequence
 
 import re
 import threading
