@@ -65,7 +65,7 @@ def format_item(site: Site, point: str, name: str, reporter: Reporter, *, public
     name = name if selector.item else selector.name
     backup = find_backup(catalog, point, kind.restorer.source_selector(selector.name))
     if not isinstance(kind, Manifests):
-        hint = f"extract it: drkit extract --only {backup.source.name} --into DIR"
+        hint = f"extract it: drkit extract --only {backup.source.name} --output DIR"
         raise UsageError(f"{name} cannot be printed", hint)
 
     text = read_backup(site, backup, partial(kind.format_item, name=name, public=public), reporter)

@@ -263,6 +263,7 @@ class Operation:
         description: the object's kind and name, for messages.
         content: the object to apply, or the merge patch.
         uid: if set, a newer object with the same name is left unchanged.
+        kind: the kind that ``description`` names, for a caller that tolerates the refusal of some kinds.
     """
 
     verb: Literal["apply", "patch", "delete"]
@@ -270,6 +271,7 @@ class Operation:
     description: str
     content: Object | None = None
     uid: str = ""
+    kind: str = ""
 
 
 def perform_operation(api: KubeApi, operation: Operation) -> None:

@@ -80,7 +80,7 @@ def test_verdict_names_what_was_compared(second: StepResult, expected: str) -> N
 @pytest.mark.parametrize(("hint", "resumable"), [("continue with --resume", True), ("start without --resume", False)])
 def test_hint_has_the_complete_command_to_resume(hint: str, *, resumable: bool) -> None:
     def fail(_: StepCall) -> None:
-        raise RestoreFailed("connection lost", hint)
+        raise RestoreFailed("connection lost", hint, explains_resume=not resumable)
 
     with pytest.raises(RestoreFailed) as raised:
         _attempt(fail, fail)
