@@ -22,9 +22,10 @@ DATABASES_RBAC_FILE = "rbac-databases.yaml"
 DRILLS_RBAC_FILE = "rbac-drills.yaml"
 VOLUMES_RBAC_FILE = "rbac-volumes.yaml"
 VOLUME_JOBS_RBAC_FILE = "rbac-volume-jobs.yaml"
+
 ACCESS_REVIEW_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 _MAX_WORKERS = 8
-_ROLES = ("ClusterRole", "Role")
+_ROLE_KINDS = ("ClusterRole", "Role")
 
 
 @dataclass(frozen=True, order=True)
@@ -46,16 +47,29 @@ class ApiPermission:
     def __str__(self) -> str:
         if self.path:
             return f"{self.verb} {self.path}"
-        group = f".{self.group}" if self.group and self.group != "*" else ""
-        return f"{self.verb} {self.resource}{group}" + (f" in {self.namespace}" if self.namespace else "")
+
+        text = f"{self.verb} {self.resource}"
+        if self.group and self.group != "*":
+            text += f".{self.group}"
+        if self.namespace:
+            text += f" in {self.namespace}"
+        return text
 
     def review_spec(self) -> dict[str, Any]:
         """Return the spec of a SelfSubjectAccessReview for this permission."""
         if self.path:
             return {"nonResourceAttributes": {"path": self.path, "verb": self.verb}}
+
         plural, _, subresource = self.resource.partition("/")
-        fields = {"group": self.group, "resource": plural, "subresource": subresource, "namespace": self.namespace}
-        return {"resourceAttributes": {"verb": self.verb, **{key: value for key, value in fields.items() if value}}}
+        optional = {"group": self.group, "resource": plural, "subresource": subresource, "namespace": self.namespace}
+        present = {key: value for key, value in optional.items() if value}
+        return {"resourceAttributes": {"verb": self.verb, **present}}
+
+
+def load_permissions(file: str) -> tuple[ApiPermission, ...]:
+    """Return the permissions that a shipped RBAC manifest grants. ``file`` is a name such as ``READ_RBAC_FILE``."""
+    documents = YAML(typ="safe", pure=True).load_all(read_rbac_file(file))
+    return role_permissions(documents)
 
 
 def read_rbac_file(file: str) -> str:
@@ -64,47 +78,54 @@ def read_rbac_file(file: str) -> str:
 
 
 def role_permissions(documents: Iterable[Mapping[str, Any]]) -> tuple[ApiPermission, ...]:
-    """Return the permissions that the Roles and ClusterRoles among ``documents`` grant."""
+    """Return the permissions that the Roles and ClusterRoles among ``documents`` grant, sorted and unique.
+
+    The permissions of a Role that names no namespace have none either, like those of a ClusterRole.
+    """
     permissions: set[ApiPermission] = set()
     for document in documents:
-        if document.get("kind") in _ROLES:
-            namespace = document["metadata"].get("namespace", "")
-            for rule in document["rules"]:
-                permissions.update(_expand_rule(rule, namespace))
+        if document.get("kind") not in _ROLE_KINDS:
+            continue
+
+        namespace = document["metadata"].get("namespace", "")
+        for rule in document["rules"]:
+            permissions.update(_expand_rule(rule, namespace))
+
     return tuple(sorted(permissions))
 
 
 def _expand_rule(rule: Mapping[str, Any], namespace: str) -> Iterator[ApiPermission]:
     for verb in rule["verbs"]:
-        yield from (ApiPermission(verb, path=path) for path in rule.get("nonResourceURLs", ()))
+        for path in rule.get("nonResourceURLs", ()):
+            yield ApiPermission(verb, path=path)
+
         for group in rule.get("apiGroups", ()):
-            yield from (ApiPermission(verb, group, resource, namespace) for resource in rule.get("resources", ()))
-
-
-def load_permissions(file: str) -> tuple[ApiPermission, ...]:
-    """Return the permissions that a shipped RBAC manifest grants."""
-    return role_permissions(YAML(typ="safe", pure=True).load_all(read_rbac_file(file)))
+            for resource in rule.get("resources", ()):
+                yield ApiPermission(verb, group, resource, namespace)
 
 
 def missing_permissions(api: KubeApi, required: Iterable[ApiPermission]) -> list[ApiPermission]:
-    """Return the required permissions that the current account does not have.
+    """Return the required permissions that the current account does not have. Each one takes a request.
 
     Raises:
         KubeUnreachable: the API does not respond.
         KubeRefused: the API rejects the access review.
     """
     permissions = list(required)
-    with ThreadPoolExecutor(_MAX_WORKERS, "permissions") as pool:
-        allowed = list(pool.map(partial(is_allowed, api), permissions))
-    return [permission for permission, granted in zip(permissions, allowed, strict=True) if not granted]
+    with ThreadPoolExecutor(_MAX_WORKERS, thread_name_prefix="permissions") as pool:
+        answers = list(pool.map(partial(is_allowed, api), permissions))
+
+    return [permission for permission, granted in zip(permissions, answers, strict=True) if not granted]
 
 
 def is_allowed(api: KubeApi, permission: ApiPermission) -> bool:
-    """Return whether the current account has a permission."""
+    """Return whether the current account has a permission. The errors are those of ``missing_permissions``."""
     review = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",
         "spec": permission.review_spec(),
     }
     response = api.create(ACCESS_REVIEW_PATH, review)
-    return (response.get("status") or {}).get("allowed") is True
+
+    status = response.get("status") or {}
+    return status.get("allowed") is True

@@ -17,7 +17,9 @@ from drkit.common.errors import KubeRefused
 from drkit.config.in_pod import UPDATE_HINT, own_component
 
 Object = dict[str, Any]
+
 FIELD_MANAGER = "drkit"
+"""The name under which the API server records the fields that drkit sets."""
 RBAC_DIRECTORY: Final = Path(__file__).parent.parent
 """Where the ``rbac*.yaml`` files are installed, so that a hint works from any directory."""
 
@@ -46,29 +48,37 @@ class Resource:
 
     @property
     def path(self) -> str:
-        """The path that lists the objects of all namespaces."""
+        """The path that lists the objects of all namespaces, such as ``/apis/apps/v1/deployments``."""
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         return f"{root}/{self.plural}"
 
     def object_path(self, namespace: str, name: str) -> str:
-        """Return the API path of one object.
+        """Return the API path of one object, such as ``/api/v1/namespaces/shop/pods/web-0``.
+
+        Args:
+            namespace: must be empty if, and only if, the resource type is cluster-scoped.
 
         Raises:
             ValueError: the name or namespace is invalid.
         """
-        if name in {"", ".", ".."} or namespace in {".", ".."} or bool(namespace) != self.namespaced:
+        leads_elsewhere = name in {"", ".", ".."} or namespace in {".", ".."}
+        has_wrong_scope = bool(namespace) != self.namespaced
+        if leads_elsewhere or has_wrong_scope:
             raise ValueError(f"{self.plural} {namespace!r} {name!r}")
+
         root, _, plural = self.path.rpartition("/")
-        scope = f"{root}/namespaces/{quote(namespace, safe='')}" if self.namespaced else root
-        return f"{scope}/{plural}/{quote(name, safe='')}"
+        if self.namespaced:
+            root += f"/namespaces/{quote(namespace, safe='')}"
+        return f"{root}/{plural}/{quote(name, safe='')}"
 
 
 @dataclass(frozen=True)
 class Discovery:
-    """The available resource types, and the error for each unavailable group version."""
+    """The resource types that an API server offers."""
 
     resources: tuple[Resource, ...]
     failed: Mapping[str, str]
+    """The error message for each unavailable group version, such as ``metrics.k8s.io/v1beta1``."""
 
 
 class PodProcess(Protocol):
@@ -108,7 +118,7 @@ class KubeApi(Protocol):
 
     @property
     def server(self) -> str:
-        """The server's address, for messages."""
+        """The API server's address, for messages."""
         ...
 
     def get(self, path: str) -> Object:
@@ -219,15 +229,18 @@ class KubeClient(KubeApi, PodExecutor, Protocol):
 
 
 def is_drkit_object(obj: Object) -> bool:
-    """Return whether an object belongs to drkit itself."""
-    return DRKIT_LABELS.items() <= (obj.get("metadata", {}).get("labels") or {}).items()
+    """Return whether an object belongs to drkit itself, according to its labels."""
+    labels = obj.get("metadata", {}).get("labels") or {}
+    return DRKIT_LABELS.items() <= labels.items()
 
 
 def rbac_hint(file: str, namespace: str = "") -> str:
-    """Return how to grant the permissions of one of the ``rbac*.yaml`` files."""
-    if own_component():
+    """Return the hint that says how to grant the permissions of one of the ``rbac*.yaml`` files."""
+    if own_component():  # this process runs in a pod of the Helm chart, which brings its own roles
         return UPDATE_HINT
-    return f"as an administrator: kubectl apply {f'-n {namespace} ' if namespace else ''}-f {RBAC_DIRECTORY}/{file}"
+
+    namespace_option = f"-n {namespace} " if namespace else ""
+    return f"as an administrator: kubectl apply {namespace_option}-f {RBAC_DIRECTORY}/{file}"
 
 
 def get_if_exists(api: KubeApi, path: str) -> Object | None:
@@ -275,13 +288,14 @@ class Operation:
 
 
 def perform_operation(api: KubeApi, operation: Operation) -> None:
-    """Send an operation to the API server.
+    """Send an operation to the API server. A deletion has no grace period.
 
     Raises:
         KubeUnreachable: the API server does not respond.
         KubeRefused: the API server rejects the request.
     """
     content = operation.content or {}
+
     match operation.verb:
         case "apply":
             api.apply(operation.path, content, dry_run=False)
@@ -294,12 +308,16 @@ def perform_operation(api: KubeApi, operation: Operation) -> None:
 def patch_if_exists(api: KubeApi, path: str, content: Object, *, uid: str = "") -> bool:
     """Apply a merge patch and return whether the object (with ``uid``, if given) exists."""
     if uid:
-        content = {**content, "metadata": {**content.get("metadata", {}), "uid": uid}}
+        metadata = {**content.get("metadata", {}), "uid": uid}
+        content = {**content, "metadata": metadata}
+
     try:
         api.patch(path, content)
     except KubeRefused as error:
         # Without a uid, a conflict does not mean that the object was replaced, only that the patch failed.
-        if error.status == HTTPStatus.NOT_FOUND or (uid and error.status == HTTPStatus.CONFLICT):
+        was_replaced = bool(uid) and error.status == HTTPStatus.CONFLICT
+        if error.status == HTTPStatus.NOT_FOUND or was_replaced:
             return False
         raise
+
     return True

@@ -13,18 +13,21 @@ from drkit.common.errors import KubeRefused
 DENIALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
 """The statuses with which validation and admission control refuse an object."""
 _MANAGER_CONFLICT: Final = "FieldManagerConflict"
-_MANAGER: Final = re.compile(r'conflict with "([^"]*)"')
+
+# These patterns match the API server's messages, where the status alone does not tell the cases apart.
+_CONFLICT_MESSAGE: Final = re.compile(r'conflict with "(?P<manager>[^"]*)"')
 _TRANSIENT_DENIAL: Final = re.compile(
-    # A terminating namespace, or a quota status or default service account that does not exist yet.
     r"because it is being terminated|status unknown for quota|error looking up service account"
 )
+"""A terminating namespace, or a quota status or default service account that does not exist yet."""
 _APPLY_LIMITATION: Final = re.compile(
     r"failed to create (typed|manager)|error decoding (YAML|patch)|too large|larger than max|unknown format"
 )
-"""Duplicate or missing list keys, unknown fields, objects near the size limit, and servers without apply."""
+"""Duplicate or missing list keys, unknown fields, objects near the size limit, and API servers without apply."""
 _IMMUTABLE: Final = re.compile(
     r"immutable|may not change|may not be changed|cannot change|updates to .* are forbidden|cannot be changed"
 )
+
 _REPLACEABLE: Final = frozenset(
     {
         ("", "configmaps"),
@@ -41,7 +44,7 @@ _REPLACEABLE: Final = frozenset(
         ("storage.k8s.io", "volumeattributesclasses"),
     }
 )
-"""Resource types that have no state beyond their manifest."""
+"""The group and plural of the resource types that have no state beyond their manifest."""
 
 
 def may_replace(kind: Resource) -> bool:
@@ -81,36 +84,42 @@ def conflicting_managers(error: KubeRefused) -> frozenset[str]:
 def _fields_by_manager(error: KubeRefused) -> dict[str, list[str]]:
     fields: dict[str, list[str]] = {}
     for cause in error.causes:
-        match = _MANAGER.match(cause.message)
+        match = _CONFLICT_MESSAGE.match(cause.message)
         if cause.reason == _MANAGER_CONFLICT and match:
-            fields.setdefault(match[1], []).append(cause.field)
+            fields.setdefault(match["manager"], []).append(cause.field)
+
     return fields
 
 
 def is_immutable_error(error: KubeRefused) -> bool:
     """Return whether the request tried to change an immutable field."""
-    return error.status == HTTPStatus.UNPROCESSABLE_ENTITY and any(
-        _IMMUTABLE.search(cause.message) for cause in error.causes
-    )
+    if error.status != HTTPStatus.UNPROCESSABLE_ENTITY:
+        return False
+    return any(_IMMUTABLE.search(cause.message) for cause in error.causes)
 
 
 def changed_immutable_fields(error: KubeRefused, kind: Resource, live: Object, desired: Object) -> tuple[str, ...]:
-    """Return the immutable fields that differ between the stripped live object and the desired one.
+    """Return the paths of the immutable fields that a request tried to change, such as ``spec.serviceName``.
 
-    The server often names only ``spec``, so the exact fields are found by comparing the objects.
+    The API server often names only ``spec``, so the exact fields are found by comparing the objects. If that finds
+    none, the result has the field that the API server has named.
+
+    Args:
+        live: the current object, without the fields that the cluster generates.
     """
-    changed = [
-        change.path
-        for difference in diff_objects([(kind, live)], [(kind, desired)])
-        for change in difference.fields
-        if change.change != REMOVED  # apply does not touch omitted fields
-    ]
-    paths: list[str] = []
+    changed_paths: list[str] = []
+    for difference in diff_objects([(kind, live)], [(kind, desired)]):
+        # Server-side apply does not touch the fields that the desired object omits.
+        changed_paths += [field.path for field in difference.fields if field.change != REMOVED]
+
+    immutable_paths: list[str] = []
     for cause in error.causes:
         if _IMMUTABLE.search(cause.message):
-            paths += [path for path in changed if _is_below(path, cause.field)] or [cause.field]
-    return tuple(dict.fromkeys(paths))
+            exact_paths = [path for path in changed_paths if _is_within(path, cause.field)]
+            immutable_paths += exact_paths or [cause.field]
+
+    return tuple(dict.fromkeys(immutable_paths))
 
 
-def _is_below(path: str, field: str) -> bool:
+def _is_within(path: str, field: str) -> bool:
     return path == field or path.startswith((f"{field}.", f"{field}["))

@@ -1,18 +1,19 @@
 """The Kubernetes API client, which implements the protocols of ``drkit.cluster.kube.api`` over HTTP.
 
-Since Kubernetes 1.26, discovery returns one aggregated document (KEP-3352). Older servers return a list of groups,
+Since Kubernetes 1.26, discovery returns one aggregated document (KEP-3352). Older API servers return a list of groups,
 which must be queried one by one.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from http import HTTPStatus
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import unquote, urlencode
 
 from urllib3 import HTTPResponse
@@ -44,9 +45,11 @@ PAGE_SIZE: Final = 500
 MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
 """A larger page is requested again with fewer objects, to bound memory use."""
 _PAGE_DIVISOR: Final = 8
+
 _JSON: Final = "application/json"
 _APPLY: Final = "application/apply-patch+yaml"
 _MERGE: Final = "application/merge-patch+json"
+
 _MAX_CAUSES: Final = 10
 _MAX_MESSAGE_LENGTH: Final = 400
 _HINTS: Final[dict[int, str]] = {
@@ -54,85 +57,31 @@ _HINTS: Final[dict[int, str]] = {
     HTTPStatus.FORBIDDEN: rbac_hint("rbac.yaml"),
 }
 
-DISCOVERY_ACCEPT: Final = ", ".join(
-    [
-        *(f"application/json;g=apidiscovery.k8s.io;v={v};as=APIGroupDiscoveryList" for v in ("v2", "v2beta1")),
-        "application/json",
-    ]
+DISCOVERY_ACCEPT: Final = (
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList, "
+    "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList, "
+    "application/json"
 )
 AGGREGATED_DISCOVERY: Final = "APIGroupDiscoveryList"
 _STALE: Final = "Stale"
 
-_WATCH_BLOCK: Final = 256 * 1024
+_WATCH_BLOCK_BYTES: Final = 256 * 1024
 _MAX_LINE_BYTES: Final = 16 * 1024 * 1024
-"""Objects are at most about 2 MB."""
+"""Each line of a watch holds one object, and objects are at most about 2 MB."""
+
+_log = logging.getLogger(__name__)
 
 
-class ObjectWatch:
-    """A ``Watch`` over a streaming response of the official client.
-
-    ``kubernetes.watch.Watch`` cannot be aborted before it is iterated, and buffers events of any size.
-    Protocol: https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes
-    """
-
-    def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
-        self._server = server
-        self._path = path
-        self._response = response
-        # A duplicate, because urllib3 may close its socket while another thread aborts the watch.
-        self._socket = socket.socket(fileno=os.dup(response.fileno()))
-
-    def close(self) -> None:
-        self._socket.close()
-
-    def changes(self) -> Iterator[tuple[str, Object]]:
-        for line in self._lines():
-            try:
-                event = json.loads(line)
-                event_type = event["type"]
-                obj = event["object"]
-                if not isinstance(event_type, str) or not isinstance(obj, dict):
-                    raise TypeError(event_type)  # noqa: TRY301 - handled like a missing key
-            except (ValueError, RecursionError, KeyError, TypeError) as error:
-                raise self._stream_error("malformed event") from error
-            if event_type == "ERROR":
-                raise self._status_error(obj)
-            yield event_type, obj
-
-    def abort(self) -> None:
-        shutdown_socket(self._socket)
-
-    def _lines(self) -> Iterator[bytes]:
-        rest = b""
-        while True:
-            try:
-                block = self._response.read1(_WATCH_BLOCK)
-            except (OSError, HTTPError, ValueError) as error:
-                raise self._stream_error(str(error) or type(error).__name__) from error
-            if not block:
-                if rest.strip():
-                    raise self._stream_error("the connection was lost")
-                return
-            *lines, rest = (rest + block).split(b"\n")
-            yield from (line for line in lines if line.strip())
-            if len(rest) > _MAX_LINE_BYTES:
-                raise self._stream_error("event exceeds the size limit")
-
-    def _status_error(self, status: Object) -> KubeRefused:
-        code = status.get("code")
-        reason = str(status.get("message") or "no reason given")
-        number = code if isinstance(code, int) else 0
-        error_type = KubeExpired if number == HTTPStatus.GONE else KubeRefused
-        return error_type(number, f"the API at {self._server} ended the watch of {self._path}: {reason}", "", reason)
-
-    def _stream_error(self, reason: str) -> KubeUnreachable:
-        return KubeUnreachable(
-            f"the API at {self._server} is unreachable: while watching {self._path}: {reason}", "check the API server"
-        )
+def connect(access: ApiAccess, limits: RequestLimits = DEFAULT_LIMITS) -> HttpApi:
+    """Return a client that connects on first use."""
+    return HttpApi(HttpTransport(access, SystemClock(), limits=limits))
 
 
 class HttpApi:
-    """A thread-safe client for one API server."""
+    """A thread-safe client for one API server.
+
+    The protocols ``KubeApi``, ``WatchableApi`` and ``PodExecutor`` document its methods and their errors.
+    """
 
     def __init__(self, transport: HttpTransport | SshTransport) -> None:
         self._transport = transport
@@ -151,63 +100,76 @@ class HttpApi:
     def discover(self) -> Discovery:
         resources: list[Resource] = []
         failed: dict[str, str] = {}
+
         for root in ("/api", "/apis"):
             document = self._get_json(root, accept=DISCOVERY_ACCEPT)
             try:
                 if document.get("kind") == AGGREGATED_DISCOVERY:
-                    fresh, unresolved = parse_aggregated_discovery(document)
-                    resources += fresh
+                    aggregated = parse_aggregated_discovery(document)
+                    resources += aggregated.resources
+                    versions_to_query = aggregated.stale_group_versions
                 else:
-                    unresolved = parse_group_versions(document)
+                    versions_to_query = parse_group_versions(document)
             except (TypeError, KeyError, AttributeError):
                 self._raise_malformed(root)
-            resources += self._discover_groups(unresolved, failed)
+
+            resources += self._discover_groups(versions_to_query, failed)
+
         return Discovery(preferred_versions(resources), failed)
 
     def _discover_groups(self, group_versions: list[str], failed: dict[str, str]) -> list[Resource]:
         """Query each group version for its resource types, and record errors in ``failed``."""
         resources: list[Resource] = []
-        for name, root in zip(group_versions, discovery_paths(group_versions), strict=True):
+        for name, path in zip(group_versions, discovery_paths(group_versions), strict=True):
             try:
-                resources += parse_resource_list(self._get_json(root, retry=False))
+                resources += parse_resource_list(self._get_json(path, retry=False))
             except KubeRefused as error:
                 failed[name] = error.message
             except (TypeError, KeyError, AttributeError):
                 failed[name] = "its discovery document is malformed"
+
         return resources
 
     def pages(self, path: str, *, selector: str = "") -> Iterator[Object]:
         query = {"labelSelector": selector} if selector else {}
-        token = ""
         limit = PAGE_SIZE
+
         while True:
-            page, limit = self._get_page(path, query | ({"continue": token} if token else {}), limit)
+            page, limit = self._get_page(path, query, limit)
             metadata = page.get("metadata")
             items = page.get("items")
             if not isinstance(metadata, dict) or not _are_objects(items):
                 self._raise_malformed(path)
+
             page["items"] = items or []
             yield page
-            next_token = metadata.get("continue") or ""
-            if next_token and next_token == token:
-                self._raise_malformed(path)  # a repeated token would loop forever
-            token = next_token
+
+            token = metadata.get("continue")
             if not token:
                 return
+            if token == query.get("continue"):
+                self._raise_malformed(path)  # a repeated token would loop forever
+            query["continue"] = token
 
     def _get_page(self, path: str, query: Mapping[str, str], limit: int) -> tuple[Object, int]:
-        """Return one page and the limit to use for the next."""
+        """Return one page of at most ``limit`` objects, and the limit to use for the next."""
         while limit > 1:
             try:
-                return self._get_json(f"{path}?{urlencode({**query, 'limit': limit})}", max_bytes=MAX_PAGE_BYTES), limit
+                page = self._get_json(_page_path(path, query, limit), max_bytes=MAX_PAGE_BYTES)
             except ResponseTooLarge:
                 limit = max(1, limit // _PAGE_DIVISOR)
-        # No page size limit here: one object may exceed it, and some servers do not support pagination.
-        return self._get_json(f"{path}?{urlencode({**query, 'limit': 1})}"), 1
+                _log.info("reducing the page size to %d objects: a page exceeded %d bytes", limit, MAX_PAGE_BYTES)
+            else:
+                return page, limit
+
+        # MAX_PAGE_BYTES does not apply here: one object may exceed it, and some API servers do not support pagination.
+        page = self._get_json(_page_path(path, query, limit=1))
+        return page, 1
 
     @contextmanager
     def watch(self, path: str, version: str) -> Iterator[ObjectWatch]:
         query = urlencode({"watch": "true", "resourceVersion": version})
+
         try:
             with (
                 self._transport.stream(f"{path}?{query}") as response,
@@ -215,90 +177,107 @@ class HttpApi:
             ):
                 yield watch
         except StreamRefused as error:
+            # Parsing raises for an error status. Any other status but 200 is no valid answer to a watch.
             self._parse_response(path, error.response)
             self._raise_malformed(path)
 
     def create(self, path: str, obj: Object) -> Object:
-        return self._mutate("POST", path, {"fieldManager": FIELD_MANAGER}, _JSON, obj)
+        return self._mutate("POST", path, obj, query={"fieldManager": FIELD_MANAGER})
 
     def apply(
         self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
     ) -> Object:
-        query = {"fieldManager": manager} | ({"force": "true"} if take_over else {})
-        query |= {"dryRun": "All"} if dry_run else {}
-        return self._mutate("PATCH", path, query, _APPLY, obj)
+        query = {"fieldManager": manager}
+        if take_over:
+            query["force"] = "true"
+        if dry_run:
+            query["dryRun"] = "All"
+
+        return self._mutate("PATCH", path, obj, query=query, content_type=_APPLY)
 
     def patch(self, path: str, patch: Object) -> Object:
-        return self._mutate("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, patch)
+        return self._mutate("PATCH", path, patch, query={"fieldManager": FIELD_MANAGER}, content_type=_MERGE)
 
     def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
-        options: Object = {"kind": "DeleteOptions", "apiVersion": "v1"}
-        options["propagationPolicy"] = "Orphan" if orphan else "Background"
+        options: Object = {
+            "kind": "DeleteOptions",
+            "apiVersion": "v1",
+            "propagationPolicy": "Orphan" if orphan else "Background",
+        }
         if grace is not None:
             options["gracePeriodSeconds"] = grace
         if uid:
             options["preconditions"] = {"uid": uid}
+
         try:
-            self._mutate("DELETE", path, {}, _JSON, options)
+            self._mutate("DELETE", path, options)
         except KubeRefused as error:
-            if error.status == HTTPStatus.NOT_FOUND or (uid and error.status == HTTPStatus.CONFLICT):
+            was_replaced = bool(uid) and error.status == HTTPStatus.CONFLICT
+            if error.status == HTTPStatus.NOT_FOUND or was_replaced:
                 return False
             raise
+
         return True
 
     def evict(self, path: str, *, uid: str) -> bool:
-        namespace, _, name = path.partition("/namespaces/")[2].split("/")
+        _, _, relative_path = path.partition("/namespaces/")
+        namespace, _plural, name = relative_path.split("/")
         eviction = {
             "kind": "Eviction",
             "apiVersion": "policy/v1",
             "metadata": {"name": unquote(name), "namespace": unquote(namespace)},
             "deleteOptions": {"preconditions": {"uid": uid}},
         }
+
         try:
-            self._mutate("POST", f"{path}/eviction", {}, _JSON, eviction, retry=False)
+            self._mutate("POST", f"{path}/eviction", eviction, retry=False)
         except KubeRefused as error:
             if error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
                 return False
             raise
-        return True
 
-    def _mutate(
-        self,
-        method: str,
-        path: str,
-        query: Mapping[str, str],
-        content_type: str,
-        sent: Object,
-        *,
-        retry: bool = True,
-    ) -> Object:
-        """Send a write request, which must be safe to repeat."""
-        target = f"{path}?{urlencode(query)}" if query else path
-        headers = {"Accept": _JSON, "Content-Type": content_type}
-        # For apply, the server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
-        body = dump_yaml(sent).encode() if content_type == _APPLY else sent
-        try:
-            response = self._transport.request(method, target, headers=headers, body=body, retry=retry)
-        except ResponseTooLarge:
-            raise self._too_large_error(path) from None
-        return self._parse_response(path, response, sent)
+        return True
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
     ) -> AbstractContextManager[WebSocketProcess]:
         return execute(self.connection(), namespace, pod, container, argv, stdin=stdin)
 
+    def _mutate(
+        self,
+        method: str,
+        path: str,
+        sent: Object,
+        *,
+        query: Mapping[str, str] | None = None,
+        content_type: str = _JSON,
+        retry: bool = True,
+    ) -> Object:
+        """Send a write request, which must be safe to repeat."""
+        target = f"{path}?{urlencode(query)}" if query else path
+        headers = {"Accept": _JSON, "Content-Type": content_type}
+        # For apply, the API server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
+        body = dump_yaml(sent).encode() if content_type == _APPLY else sent
+
+        try:
+            response = self._transport.request(method, target, headers=headers, body=body, retry=retry)
+        except ResponseTooLarge:
+            raise self._too_large_error(path) from None
+
+        return self._parse_response(path, response, sent)
+
     def _get_json(
         self, path: str, *, accept: str = _JSON, max_bytes: int = MAX_RESPONSE_BYTES, retry: bool = True
     ) -> Object:
+        """Send a read request. A caller that lowers ``max_bytes`` must handle ``ResponseTooLarge``."""
+        headers = {"Accept": accept, "Accept-Encoding": "gzip"}
         try:
-            response = self._transport.request(
-                "GET", path, headers={"Accept": accept, "Accept-Encoding": "gzip"}, max_bytes=max_bytes, retry=retry
-            )
+            response = self._transport.request("GET", path, headers=headers, max_bytes=max_bytes, retry=retry)
         except ResponseTooLarge:
             if max_bytes < MAX_RESPONSE_BYTES:
                 raise
             raise self._too_large_error(path) from None
+
         return self._parse_response(path, response)
 
     def _parse_response(self, path: str, response: KubeResponse, sent: Object | None = None) -> Object:
@@ -306,64 +285,170 @@ class HttpApi:
             document: Any = json.loads(response.body, parse_constant=_reject_constant)
         except (ValueError, RecursionError):
             document = None
+
         if response.status >= HTTPStatus.BAD_REQUEST:
             raise self._status_error(path, response, document, sent)
-        if response.status >= HTTPStatus.MULTIPLE_CHOICES or not isinstance(document, dict):
+
+        is_redirect = response.status >= HTTPStatus.MULTIPLE_CHOICES
+        if is_redirect or not isinstance(document, dict):
             self._raise_malformed(path)
+
         return document
 
     def _status_error(self, path: str, response: KubeResponse, document: Any, sent: Object | None) -> KubeRefused:
         message = fields.text(document, "message") or response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
         causes = _parse_causes(document)
-        # Further lines of a cause are a diff with the live object.
-        by_field = [f"{cause.field}: {cause.message}".partition("\n")[0] for cause in causes if cause.field]
-        reasons = (public_refusal(text, sent) for text in by_field[:_MAX_CAUSES] or [message])
-        reason = "; ".join(reasons)[:_MAX_MESSAGE_LENGTH]
+        reason = _public_reason(message, causes, sent)
+
         error_type = KubeExpired if response.status == HTTPStatus.GONE else KubeRefused
-        resource_path = path.partition("?")[0]
         return error_type(
             response.status,
-            f"the API at {self.server} returned {response.status} for {resource_path}: {reason}",
+            f"the API at {self.server} returned {response.status} for {_without_query(path)}: {reason}",
             _HINTS.get(response.status, ""),
-            " ".join(message.split())[:_MAX_MESSAGE_LENGTH],
-            causes,
+            server_message=" ".join(message.split())[:_MAX_MESSAGE_LENGTH],
+            causes=causes,
             reason=reason,
         )
 
     def _raise_malformed(self, path: str) -> NoReturn:
         raise KubeUnreachable(
-            f"{self.server} did not return a valid Kubernetes API response: {path.partition('?')[0]}",
+            f"{self.server} did not return a valid Kubernetes API response: {_without_query(path)}",
             "check the server address in cluster.kubeconfig",
         )
 
     def _too_large_error(self, path: str) -> DrkitError:
-        return KubeRefused(0, f"the API at {self.server} sent an oversized response for {path.partition('?')[0]}")
+        return KubeRefused(0, f"the API at {self.server} sent an oversized response for {_without_query(path)}")
+
+
+def _page_path(path: str, query: Mapping[str, str], limit: int) -> str:
+    encoded_query = urlencode({**query, "limit": limit})
+    return f"{path}?{encoded_query}"
+
+
+def _without_query(path: str) -> str:
+    resource_path, _, _ = path.partition("?")
+    return resource_path
 
 
 def _parse_causes(document: Any) -> tuple[StatusCause, ...]:
-    valid = [cause for cause in fields.items(document, "details", "causes") if isinstance(cause, dict)]
-    return tuple(StatusCause(*(str(cause.get(key) or "") for key in ("reason", "field", "message"))) for cause in valid)
+    entries = fields.items(document, "details", "causes")
+    return tuple(_parse_cause(entry) for entry in entries if isinstance(entry, dict))
+
+
+def _parse_cause(entry: Mapping[str, Any]) -> StatusCause:
+    return StatusCause(
+        reason=str(entry.get("reason") or ""),
+        field=str(entry.get("field") or ""),
+        message=str(entry.get("message") or ""),
+    )
+
+
+def _public_reason(message: str, causes: Iterable[StatusCause], sent: Object | None) -> str:
+    """Return why the API server refused, field by field if possible, and without the private values that it quotes."""
+    field_reasons = []
+    for cause in causes:
+        if cause.field:
+            # Further lines of a cause are a diff with the live object.
+            first_line, _, _ = f"{cause.field}: {cause.message}".partition("\n")
+            field_reasons.append(first_line)
+
+    reasons = field_reasons[:_MAX_CAUSES] or [message]
+    return "; ".join(public_refusal(reason, sent) for reason in reasons)[:_MAX_MESSAGE_LENGTH]
 
 
 def _are_objects(items: Any) -> bool:
-    return items is None or (isinstance(items, list) and all(isinstance(item, dict) for item in items))
+    if items is None:  # an empty list may be sent as null
+        return True
+    return isinstance(items, list) and all(isinstance(item, dict) for item in items)
 
 
 def _reject_constant(text: str) -> NoReturn:
     raise ValueError(text)  # Python accepts NaN and Infinity, but JSON does not
 
 
-def connect(access: ApiAccess, limits: RequestLimits = DEFAULT_LIMITS) -> HttpApi:
-    """Return a client that connects on first use."""
-    return HttpApi(HttpTransport(access, SystemClock(), limits=limits))
+class ObjectWatch:
+    """A ``Watch`` over a streaming response of the official client, which has one JSON event on each line.
+
+    ``kubernetes.watch.Watch`` cannot be aborted before it is iterated, and buffers events of any size.
+    Protocol: https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes
+    """
+
+    def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
+        self._server = server
+        self._path = path
+        self._response = response
+        # A duplicate, because urllib3 may close its socket while another thread aborts the watch.
+        self._socket = socket.socket(fileno=os.dup(response.fileno()))
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def changes(self) -> Iterator[tuple[str, Object]]:
+        for line in self._lines():
+            try:
+                event_type, obj = _parse_event(line)
+            except (ValueError, RecursionError, KeyError, TypeError) as error:
+                raise self._stream_error("malformed event") from error
+
+            if event_type == "ERROR":
+                raise self._status_error(obj)
+            yield event_type, obj
+
+    def abort(self) -> None:
+        shutdown_socket(self._socket)
+
+    def _lines(self) -> Iterator[bytes]:
+        partial_line = b""
+        while block := self._read_block():
+            *lines, partial_line = (partial_line + block).split(b"\n")
+            yield from (line for line in lines if line.strip())
+
+            if len(partial_line) > _MAX_LINE_BYTES:
+                raise self._stream_error("event exceeds the size limit")
+
+        if partial_line.strip():
+            raise self._stream_error("the connection was lost")
+
+    def _read_block(self) -> bytes:
+        try:
+            return self._response.read1(_WATCH_BLOCK_BYTES)
+        except (OSError, HTTPError, ValueError) as error:
+            raise self._stream_error(str(error) or type(error).__name__) from error
+
+    def _status_error(self, status: Object) -> KubeRefused:
+        code = status.get("code")
+        http_status = code if isinstance(code, int) else 0
+        error_type = KubeExpired if http_status == HTTPStatus.GONE else KubeRefused
+
+        reason = str(status.get("message") or "no reason given")
+        message = f"the API at {self._server} ended the watch of {self._path}: {reason}"
+        return error_type(http_status, message, server_message=reason)
+
+    def _stream_error(self, reason: str) -> KubeUnreachable:
+        return KubeUnreachable(
+            f"the API at {self._server} is unreachable: while watching {self._path}: {reason}", "check the API server"
+        )
 
 
-def group_version(group: str, version: str) -> str:
-    """Return the ``apiVersion`` for a group and version."""
-    return f"{group}/{version}" if group else version
+def _parse_event(line: bytes) -> tuple[str, Object]:
+    event = json.loads(line)
+    event_type = event["type"]
+    obj = event["object"]
+
+    if not isinstance(event_type, str) or not isinstance(obj, dict):
+        raise TypeError(event_type)
+    return event_type, obj
 
 
-def parse_aggregated_discovery(document: Mapping[str, Any]) -> tuple[list[Resource], list[str]]:
+class AggregatedDiscovery(NamedTuple):
+    """The content of an aggregated discovery document."""
+
+    resources: list[Resource]
+    stale_group_versions: list[str]
+    """The document has no current list of their resource types, so they must be queried one by one."""
+
+
+def parse_aggregated_discovery(document: Mapping[str, Any]) -> AggregatedDiscovery:
     """Return the resource types, preferred version first, and the stale group versions.
 
     Raises:
@@ -371,26 +456,27 @@ def parse_aggregated_discovery(document: Mapping[str, Any]) -> tuple[list[Resour
     """
     resources: list[Resource] = []
     stale: list[str] = []
+
     for group in document.get("items") or []:
-        name = group["metadata"].get("name") or ""
+        group_name = group["metadata"].get("name") or ""
         for version in group["versions"]:
             if version.get("freshness") == _STALE:
-                stale.append(group_version(name, version["version"]))
+                stale.append(group_version(group_name, version["version"]))
                 continue
-            resources += [
-                _parse_aggregated_resource(name, version["version"], entry)
-                for entry in version.get("resources") or []
-                if entry.get("responseKind")
-            ]
-    return resources, stale
+
+            for entry in version.get("resources") or []:
+                if entry.get("responseKind"):
+                    resources.append(_parse_aggregated_resource(group_name, version["version"], entry))
+
+    return AggregatedDiscovery(resources, stale)
 
 
 def _parse_aggregated_resource(group: str, version: str, entry: Mapping[str, Any]) -> Resource:
     return Resource(
-        group,
-        version,
-        entry["resource"],
-        entry["responseKind"]["kind"],
+        group=group,
+        version=version,
+        plural=entry["resource"],
+        kind=entry["responseKind"]["kind"],
         namespaced=entry["scope"] == "Namespaced",
         verbs=frozenset(entry["verbs"]),
     )
@@ -402,13 +488,16 @@ def parse_group_versions(document: Mapping[str, Any]) -> list[str]:
     Raises:
         TypeError, KeyError, AttributeError: the document is malformed.
     """
-    if document.get("kind") == "APIVersions":
+    if document.get("kind") == "APIVersions":  # the core group, at /api
         return list(document["versions"])
+
     ordered: list[str] = []
     for group in document.get("groups") or []:
         preferred = group["preferredVersion"]["groupVersion"]
         available = [version["groupVersion"] for version in group["versions"]]
-        ordered += [preferred, *(version for version in available if version != preferred)]
+        ordered.append(preferred)
+        ordered += [version for version in available if version != preferred]
+
     return ordered
 
 
@@ -419,26 +508,37 @@ def parse_resource_list(document: Mapping[str, Any]) -> list[Resource]:
         TypeError, KeyError, AttributeError: the document is malformed.
     """
     group, _, version = document["groupVersion"].rpartition("/")
-    return [
-        Resource(
-            group,
-            version,
-            entry["name"],
-            entry["kind"],
+
+    resources = []
+    for entry in document.get("resources") or []:
+        if "/" in entry["name"]:  # a subresource, such as pods/exec
+            continue
+
+        resource = Resource(
+            group=group,
+            version=version,
+            plural=entry["name"],
+            kind=entry["kind"],
             namespaced=entry["namespaced"],
             verbs=frozenset(entry["verbs"]),
         )
-        for entry in document.get("resources") or []
-        if "/" not in entry["name"]
-    ]
+        resources.append(resource)
+
+    return resources
 
 
 def preferred_versions(resources: Iterable[Resource]) -> tuple[Resource, ...]:
-    """Keep the first version of each resource type, and sort the result."""
-    best: dict[tuple[str, str], Resource] = {}
+    """Keep the first version of each resource type, and sort the result by group and plural."""
+    preferred: dict[tuple[str, str], Resource] = {}
     for resource in resources:
-        best.setdefault((resource.group, resource.plural), resource)
-    return tuple(sorted(best.values(), key=lambda resource: (resource.group, resource.plural)))
+        preferred.setdefault((resource.group, resource.plural), resource)
+
+    return tuple(preferred[key] for key in sorted(preferred))
+
+
+def group_version(group: str, version: str) -> str:
+    """Return the ``apiVersion`` for a group and version, such as ``apps/v1``, or ``v1`` for the core group."""
+    return f"{group}/{version}" if group else version
 
 
 def discovery_paths(group_versions: Sequence[str]) -> list[str]:

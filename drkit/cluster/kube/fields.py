@@ -12,11 +12,11 @@ from typing import Any
 
 from drkit.cluster.kube.api import Object
 
-_VERSION = re.compile(r"v?(\d+)\.(\d+)(?:\.(\d+))?")
+_VERSION = re.compile(r"v?(?P<major>\d+)\.(?P<minor>\d+)(?:\.(?P<patch>\d+))?")
 
 
 def at(obj: Any, *path: str) -> Any:
-    """Return the value at a path of keys, or ``None``."""
+    """Return the value at a path of keys, as in ``at(pod, "status", "phase")``, or ``None``."""
     for key in path:
         obj = obj.get(key) if isinstance(obj, dict) else None
     return obj
@@ -60,8 +60,9 @@ def strings(obj: Any, *path: str) -> dict[str, str]:
 
 
 def condition(obj: Any, kind: str) -> dict[str, Any]:
-    """Return the status condition of this type, or an empty mapping."""
-    return next((entry for entry in items(obj, "status", "conditions") if text(entry, "type") == kind), {})
+    """Return the status condition of a type such as ``Ready``, or an empty mapping."""
+    conditions = items(obj, "status", "conditions")
+    return next((entry for entry in conditions if text(entry, "type") == kind), {})
 
 
 def has_condition(obj: Any, kind: str) -> bool:
@@ -71,7 +72,8 @@ def has_condition(obj: Any, kind: str) -> bool:
 
 def api_group(obj: Any) -> str:
     """Return the API group of an object or of a reference to one. The core group is empty."""
-    return text(obj, "apiVersion").rpartition("/")[0]
+    group, _, _ = text(obj, "apiVersion").rpartition("/")
+    return group
 
 
 def name(obj: Object) -> str:
@@ -100,15 +102,22 @@ def labels(obj: Object) -> dict[str, str]:
 
 
 def selector_matches(selector: Mapping[str, Any], object_labels: Mapping[str, str]) -> bool:
-    """Return whether a LabelSelector matches the labels."""
-    if any(object_labels.get(key) != value for key, value in mapping(selector, "matchLabels").items()):
+    """Return whether a LabelSelector matches the labels.
+
+    An empty selector matches everything. An unknown operator matches nothing.
+    """
+    required_labels = mapping(selector, "matchLabels")
+    if any(object_labels.get(key) != value for key, value in required_labels.items()):
         return False
-    return all(_expression_matches(expression, object_labels) for expression in items(selector, "matchExpressions"))
+
+    expressions = items(selector, "matchExpressions")
+    return all(_expression_matches(expression, object_labels) for expression in expressions)
 
 
 def _expression_matches(expression: Any, object_labels: Mapping[str, str]) -> bool:
     key = text(expression, "key")
     values = items(expression, "values")
+
     match text(expression, "operator"):
         case "In":
             return object_labels.get(key) in values
@@ -125,13 +134,15 @@ def _expression_matches(expression: Any, object_labels: Mapping[str, str]) -> bo
 def parse_version(value: str) -> tuple[int, int, int] | None:
     """Return major, minor and patch of a version such as ``v1.34.4+k3s1``, or ``None`` if it is invalid."""
     match = _VERSION.match(value)
-    return None if match is None else (int(match[1]), int(match[2]), int(match[3] or 0))
+    if match is None:
+        return None
+    return int(match["major"]), int(match["minor"]), int(match["patch"] or 0)
 
 
 def flag_values(argv: Iterable[str], flag: str) -> Iterator[str]:
-    """Yield every value of a flag, given as ``--flag value`` or ``--flag=value``."""
-    rest = iter(argv)
-    for word in rest:
-        key, equals, value = word.partition("=")
+    """Yield every value of a flag, given as ``--flag value`` or ``--flag=value``. Pass ``flag`` without the dashes."""
+    words = iter(argv)
+    for word in words:
+        key, has_value, value = word.partition("=")
         if key == f"--{flag}":
-            yield value if equals else next(rest, "")
+            yield value if has_value else next(words, "")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 import os
 import shlex
 import ssl
@@ -21,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
@@ -41,6 +42,7 @@ _UNSUPPORTED_AUTH = {
 
 
 _LOCAL_PATH_KEYS = ("certificate-authority", "client-certificate", "client-key", "exec", "tokenFile")
+"""The keys with which a kubeconfig reads a file or runs a program on this machine."""
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
@@ -52,6 +54,8 @@ UNAUTHORIZED_HINT = (
 _PLUGIN_SECONDS = 60.0
 _TOKEN_FILE_SECONDS = 60.0
 """The interval at which token files are reread, as in client-go."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -85,12 +89,22 @@ class ApiAccess:
     authority: bytes
     """The CA in PEM. Empty selects the system trust store."""
     server_name: str
-    """The name expected in the server's certificate. Empty means the URL's host."""
+    """The name expected in the API server's certificate. Empty means the URL's host."""
     credentials: KubeCredentials
 
 
+class _Context(NamedTuple):
+    """The raw settings that a context of a kubeconfig selects. ``user`` is empty if it names none."""
+
+    cluster: dict[str, Any]
+    user: dict[str, Any]
+
+
 def official_client() -> Any:
-    """Import the ``kubernetes`` package, from the top, because threads that start at different submodules deadlock."""
+    """Import and return the ``kubernetes`` package.
+
+    Always reach its submodules from here. Threads that start importing at different submodules deadlock.
+    """
     import kubernetes  # noqa: PLC0415 - slow import
 
     return kubernetes
@@ -112,57 +126,85 @@ def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAcces
         ConfigurationError: the kubeconfig is invalid, or refers to a program or file. A compromised node could use such
             a reference to run code or read files on this machine.
     """
-    return replace(_load_context(path, content, "", remote=True), server=server)
+    access = _load_context(path, content, context="", remote=True)
+    return replace(access, server=server)
 
 
 def describe_local_actions(path: Path, content: bytes) -> list[str]:
-    """Return the plugins that a kubeconfig runs and the token files that it sends. Any other file has none."""
+    """Return a line for each token file that a kubeconfig sends, and the command line of each plugin that it runs.
+
+    The values of a plugin's variables are left out. The list is empty for a file that is not a kubeconfig.
+    """
     try:
-        users = [fields.mapping(entry, "user") for entry in fields.items(_parse_document(path, content), "users")]
+        document = _parse_document(path, content)
     except ConfigurationError:
         return []
+
+    users = [fields.mapping(entry, "user") for entry in fields.items(document, "users")]
     actions = [f"sends {user['tokenFile']} to its server" for user in users if user.get("tokenFile")]
+
     for user in users:
         with suppress(ConfigurationError):  # an invalid plugin is never run
             plugin = _parse_plugin(path, user.get("exec"))
-            actions.append(shlex.join([*(f"{name}=..." for name in plugin.environment), *plugin.argv]))
+            variables = [f"{name}=..." for name in plugin.environment]
+            actions.append(shlex.join([*variables, *plugin.argv]))
+
     return actions
 
 
 def _load_context(path: Path, content: bytes, context: str, *, remote: bool) -> ApiAccess:
     document = _parse_document(path, content)
+    cluster, user = _select_context(path, document, context)
+    if remote:
+        _require_inline_credentials(path, cluster, user)
+
+    return ApiAccess(
+        server=_parse_server_url(path, cluster),
+        authority=_read_pem(path, cluster, "certificate-authority"),
+        server_name=_text(path, cluster, "tls-server-name"),
+        credentials=_parse_credentials(path, user),
+    )
+
+
+def _select_context(path: Path, document: dict[str, Any], context: str) -> _Context:
     config = official_client().config
     if not context and not document.get("current-context"):
         raise ConfigurationError(
             f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
         )
+
+    hint = "inspect this file with: kubectl config view"
     try:
         root = config.kube_config.ConfigNode("kubeconfig", document)
-        names = config.kube_config.KubeConfigLoader(root, context or None).current_context["context"]
+        loader = config.kube_config.KubeConfigLoader(root, context or None)
+        names = loader.current_context["context"]
+
+        # Unpacking raises a TypeError for settings that are not a mapping.
         cluster = {**root["clusters"].get_with_name(names["cluster"])["cluster"].value}
-        user = {**root["users"].get_with_name(names["user"])["user"].value} if names.get("user") else {}
-    except (config.ConfigException, TypeError, AttributeError) as error:
-        reason = (
-            error if isinstance(error, config.ConfigException) else "expected lists of contexts, clusters and users"
-        )
-        raise ConfigurationError(f"{path}: {reason}", "inspect this file with: kubectl config view") from error
-    if remote and (forbidden := [key for key in _LOCAL_PATH_KEYS if cluster.get(key) or user.get(key)]):
+        user: dict[str, Any] = {}
+        if names.get("user"):
+            user = {**root["users"].get_with_name(names["user"])["user"].value}
+    except config.ConfigException as error:
+        raise ConfigurationError(f"{path}: {error}", hint) from error
+    except (TypeError, AttributeError) as error:
+        raise ConfigurationError(f"{path}: expected lists of contexts, clusters and users", hint) from error
+
+    return _Context(cluster, user)
+
+
+def _require_inline_credentials(path: Path, cluster: Mapping[str, Any], user: Mapping[str, Any]) -> None:
+    forbidden = [key for key in _LOCAL_PATH_KEYS if cluster.get(key) or user.get(key)]
+    if forbidden:
         raise ConfigurationError(
             f"{path} on the server: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
             "find out why the file was changed: it would run a program or read a file on this machine",
         )
-    return ApiAccess(
-        _parse_server_url(path, cluster),
-        _read_pem(path, cluster, "certificate-authority"),
-        _text(path, cluster, "tls-server-name"),
-        _parse_credentials(path, user),
-    )
 
 
 def _read_file(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
-            return file.read(_MAX_FILE_BYTES + 1)
+            return file.read(_MAX_FILE_BYTES + 1)  # the extra byte shows that a file is too large
     except FileNotFoundError as error:
         raise ConfigurationError(
             f"cluster.kubeconfig: {path} not found", "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600"
@@ -181,29 +223,34 @@ def _parse_document(path: Path, raw: bytes) -> dict[str, Any]:
         raise ConfigurationError(
             f"cluster.kubeconfig: {path}: larger than {_MAX_FILE_BYTES} bytes; expected a kubeconfig"
         )
+
     try:
         document = safe_yaml.load(raw.decode(), YAML(typ="safe", pure=True))
     except (YAMLError, UnicodeDecodeError):
         # The parser's error may quote secrets.
         raise ConfigurationError(f"cluster.kubeconfig: {path}: expected YAML or JSON in UTF-8") from None
+
     if not isinstance(document, dict):
         raise ConfigurationError(f"cluster.kubeconfig: {path}: expected a kubeconfig (apiVersion: v1, kind: Config)")
     return document
 
 
 def _parse_server_url(path: Path, cluster: Mapping[str, Any]) -> str:
-    server = _text(path, cluster, "server").rstrip("/")
+    """Return the URL of the API server, and refuse a connection that is insecure or needs a proxy."""
+    url = _text(path, cluster, "server").rstrip("/")
     try:
-        parts = urlsplit(server)
-        _ = parts.port
+        parts = urlsplit(url)
+        _ = parts.port  # the port is validated only when it is read
     except ValueError as error:
-        raise ConfigurationError(f"{path}: clusters: server: {server!r} is not a URL") from error
+        raise ConfigurationError(f"{path}: clusters: server: {url!r} is not a URL") from error
+
     if parts.scheme not in ("https", "http") or not parts.hostname:
-        raise ConfigurationError(f"{path}: clusters: server: expected https://HOST:PORT, not {server!r}")
+        raise ConfigurationError(f"{path}: clusters: server: expected https://HOST:PORT, not {url!r}")
     if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
         raise ConfigurationError(
-            f"{path}: clusters: server: {server} is not encrypted; expected https, or http on loopback only"
+            f"{path}: clusters: server: {url} is not encrypted; expected https, or http on loopback only"
         )
+
     if cluster.get("insecure-skip-tls-verify"):
         raise ConfigurationError(
             f"{path}: clusters: insecure-skip-tls-verify: drkit does not connect to unverified servers",
@@ -211,34 +258,39 @@ def _parse_server_url(path: Path, cluster: Mapping[str, Any]) -> str:
         )
     if cluster.get("proxy-url"):
         raise ConfigurationError(f"{path}: clusters: proxy-url: not supported by this version")
-    return server
+
+    return url
 
 
 def _parse_credentials(path: Path, user: Mapping[str, Any]) -> KubeCredentials:
     for unsupported, reason in _UNSUPPORTED_AUTH.items():
         if user.get(unsupported):
             raise ConfigurationError(f"{path}: users: {reason}")
+
     certificate = _read_pem(path, user, "client-certificate")
     key = _read_pem(path, user, "client-key")
     if bool(certificate) != bool(key):
         raise ConfigurationError(f"{path}: users: client-certificate and client-key: one of them is missing")
     if key:
         register_secret(key.decode(errors="replace"))
+
     # As in client-go, a token file takes precedence over an inline token, because the file is refreshed.
     token_file = _text(path, user, "tokenFile")
     token = "" if token_file else register_secret(_text(path, user, "token"))
+
     return KubeCredentials(
-        certificate,
-        key,
-        token,
-        path.parent / token_file if token_file else None,
-        _parse_plugin(path, user["exec"]) if user.get("exec") else None,
+        certificate=certificate,
+        key=key,
+        token=token,
+        token_file=path.parent / token_file if token_file else None,
+        plugin=_parse_plugin(path, user["exec"]) if user.get("exec") else None,
     )
 
 
 def _parse_plugin(path: Path, plugin: object) -> ExecPlugin:
     if not isinstance(plugin, dict):
         raise ConfigurationError(f"{path}: users: exec: expected a mapping")
+
     command = _text(path, plugin, "command")
     api_version = _text(path, plugin, "apiVersion")
     if not command or not api_version.startswith("client.authentication.k8s.io/"):
@@ -247,17 +299,26 @@ def _parse_plugin(path: Path, plugin: object) -> ExecPlugin:
         )
     if plugin.get("interactiveMode") == "Always":
         raise ConfigurationError(f"{path}: users: exec: {command} is interactive, which is not supported")
+
     arguments = plugin.get("args") or []
     variables = plugin.get("env") or []
     if not isinstance(arguments, list) or not isinstance(variables, list):
         raise ConfigurationError(f"{path}: users: exec: expected lists under args and env")
-    environment = {
-        _text(path, item, "name"): _text(path, item, "value") for item in variables if isinstance(item, dict)
-    }
+
+    environment = {}
+    for variable in variables:
+        if isinstance(variable, dict):
+            name = _text(path, variable, "name")
+            environment[name] = _text(path, variable, "value")
+
     # A command with a slash is relative to the kubeconfig; a bare name is looked up on PATH.
     program = str(path.parent / command) if "/" in command else command
-    hint = _text(path, plugin, "installHint")
-    return ExecPlugin((program, *map(str, arguments)), api_version, environment, hint)
+    return ExecPlugin(
+        argv=(program, *map(str, arguments)),
+        api_version=api_version,
+        environment=environment,
+        hint=_text(path, plugin, "installHint"),
+    )
 
 
 def _text(path: Path, mapping: Mapping[str, Any], key: str) -> str:
@@ -269,7 +330,11 @@ def _text(path: Path, mapping: Mapping[str, Any], key: str) -> str:
 
 def _read_pem(path: Path, mapping: Mapping[str, Any], key: str) -> bytes:
     """Return the decoded ``KEY-data``, else the content of the file in ``KEY``, else empty bytes."""
-    present = {name: value for name in (key, f"{key}-data") if (value := _text(path, mapping, name))}
+    present = {}
+    for name in (key, f"{key}-data"):
+        if value := _text(path, mapping, name):
+            present[name] = value
+
     source = official_client().config.kube_config.FileOrData(present, key, file_base_path=path.parent)
     try:
         return base64.b64decode(source.as_data() or "", validate=True)
@@ -293,24 +358,32 @@ def load_in_cluster_access(environment: Mapping[str, str] = os.environ, director
             "cluster.kubeconfig: in-cluster: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is missing or invalid",
             _IN_CLUSTER_HINT,
         )
+
     kubernetes = official_client()
-    token = directory / "token"
-    authority = directory / "ca.crt"
-    loaded = kubernetes.client.Configuration()
+    token_file = directory / "token"
+    ca_file = directory / "ca.crt"
+    configuration = kubernetes.client.Configuration()
+
     try:
-        kubernetes.config.incluster_config.InClusterConfigLoader(token, authority, environ=environment).load_and_set(
-            loaded
-        )
-        certificate = authority.read_bytes()
+        loader = kubernetes.config.incluster_config.InClusterConfigLoader(token_file, ca_file, environ=environment)
+        loader.load_and_set(configuration)
+        authority = ca_file.read_bytes()
     except kubernetes.config.ConfigException as error:
         raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {directory}: {error}", _IN_CLUSTER_HINT) from error
     except OSError as error:
         raise ConfigurationError(
             f"cluster.kubeconfig: in-cluster: {error.filename} cannot be read: {error.strerror}", _IN_CLUSTER_HINT
         ) from error
-    if not certificate.strip():  # an empty CA would select the system trust store
-        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {authority} is empty", _IN_CLUSTER_HINT)
-    return ApiAccess(loaded.host, certificate, "", KubeCredentials(token_file=token))
+
+    if not authority.strip():  # an empty CA would select the system trust store
+        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {ca_file} is empty", _IN_CLUSTER_HINT)
+
+    return ApiAccess(
+        server=configuration.host,
+        authority=authority,
+        server_name="",
+        credentials=KubeCredentials(token_file=token_file),
+    )
 
 
 @dataclass(frozen=True)
@@ -319,8 +392,9 @@ class _CachedCredentials:
     certificate: bytes = b""
     key: bytes = field(default=b"", repr=False)
     expires: datetime | None = None
+    """The expiry that a plugin has reported."""
     refresh_at: float | None = None
-    """Monotonic time."""
+    """When to read the token file again, in monotonic seconds."""
 
 
 class CredentialProvider:
@@ -334,9 +408,12 @@ class CredentialProvider:
 
     @property
     def renewable(self) -> bool:
-        return self._access.credentials.token_file is not None or self._access.credentials.plugin is not None
+        """Whether ``invalidate`` can lead to other credentials."""
+        configured = self._access.credentials
+        return configured.token_file is not None or configured.plugin is not None
 
     def invalidate(self) -> None:
+        """Make the next use read the token file or run the plugin again."""
         with self._lock:
             self._cached = None
 
@@ -360,8 +437,10 @@ class CredentialProvider:
             context = ssl.create_default_context(cadata=authority.decode("ascii") if authority else None)
         except (ssl.SSLError, ValueError) as error:
             raise ConfigurationError(f"certificate-authority of {self._access.server}: expected PEM") from error
+
         # Many cluster CAs omit the key identifiers that newer Python versions require.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
         current = self._current()
         if current.certificate:
             try:
@@ -370,6 +449,7 @@ class CredentialProvider:
                 raise ConfigurationError(
                     f"client-certificate and client-key for {self._access.server}: expected a pair, in PEM"
                 ) from error
+
         return context
 
     def _current(self) -> _CachedCredentials:
@@ -386,17 +466,28 @@ class CredentialProvider:
     def _fetch(self) -> _CachedCredentials:
         configured = self._access.credentials
         if configured.token_file is not None:
-            try:
-                token = configured.token_file.read_text(encoding="utf-8").strip()
-            except (OSError, UnicodeDecodeError) as error:
-                raise ConfigurationError(f"tokenFile: {configured.token_file} cannot be read: {error}") from None
-            refresh_at = self._clock.monotonic() + _TOKEN_FILE_SECONDS
             return _CachedCredentials(
-                register_secret(token), configured.certificate, configured.key, refresh_at=refresh_at
+                token=_read_token_file(configured.token_file),
+                certificate=configured.certificate,
+                key=configured.key,
+                refresh_at=self._clock.monotonic() + _TOKEN_FILE_SECONDS,
             )
-        if configured.plugin is not None and not configured.token and not configured.certificate:
-            return _run_plugin(configured.plugin)
+
+        if configured.plugin is not None:
+            if not configured.token and not configured.certificate:
+                return _run_plugin(configured.plugin)
+            _log.info("skipping the credential plugin: the kubeconfig also has a token or a client certificate")
+
         return _CachedCredentials(configured.token, configured.certificate, configured.key)
+
+
+def _read_token_file(file: Path) -> str:
+    try:
+        token = file.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigurationError(f"tokenFile: {file} cannot be read: {error}") from None
+
+    return register_secret(token)
 
 
 def _load_key_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
@@ -418,6 +509,7 @@ def _run_plugin(plugin: ExecPlugin) -> _CachedCredentials:
         **plugin.environment,
         "KUBERNETES_EXEC_INFO": json.dumps(request, separators=(",", ":")),
     }
+
     name = plugin.argv[0]
     try:
         result = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env, log_arguments=False)
@@ -425,6 +517,7 @@ def _run_plugin(plugin: ExecPlugin) -> _CachedCredentials:
         raise ConfigurationError(f"the credential plugin {name} was not found", plugin.hint) from error
     except (OSError, process.DeadlineExceeded) as error:
         raise ConfigurationError(f"the credential plugin {name} failed: {error}") from error
+
     if result.status != 0:
         raise ConfigurationError(
             f"the credential plugin {name} exited with {result.status}: {process.tail(result.stderr)}", plugin.hint
@@ -437,13 +530,14 @@ def _parse_exec_credential(name: str, stdout: bytes) -> _CachedCredentials:
         status: dict[str, Any] = json.loads(stdout)["status"]
         expires = status.get("expirationTimestamp")
         credentials = _CachedCredentials(
-            register_secret(status.get("token") or ""),
-            (status.get("clientCertificateData") or "").encode(),
-            register_secret(status.get("clientKeyData") or "").encode(),
-            parse_timestamp(expires) if expires else None,
+            token=register_secret(status.get("token") or ""),
+            certificate=(status.get("clientCertificateData") or "").encode(),
+            key=register_secret(status.get("clientKeyData") or "").encode(),
+            expires=parse_timestamp(expires) if expires else None,
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ConfigurationError(f"the credential plugin {name} printed no ExecCredential with a status") from None
+
     if not credentials.token and not (credentials.certificate and credentials.key):
         raise ConfigurationError(f"the credential plugin {name} returned neither a token nor a certificate and key")
     return credentials

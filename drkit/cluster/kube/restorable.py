@@ -2,13 +2,19 @@
 
 An object or a field is left out only if the new cluster creates it again, or if it has no meaning there. The raw part
 of an export still contains everything.
+
+- ``skip_reason`` decides about entire objects. After the general rules, it asks the kind's entry in ``_SKIP_RULES``.
+- ``desired_state`` decides about fields. The kind's entry in ``_STRIP_RULES`` rewrites the spec.
+
+A *dependent* is an object that names another one, its *owner*, in ``metadata.ownerReferences``.
+No function here changes its arguments, but a result may share nested values with them.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from typing import Any, Final
 
@@ -38,7 +44,9 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
     ("", "nodes"): SkipRule.NODE_STATE,
     ("", "componentstatuses"): SkipRule.CLUSTER_GENERATED,
     ("certificates.k8s.io", "certificatesigningrequests"): SkipRule.CLUSTER_IDENTITY,
-    **{("cilium.io", f"cilium{name}"): SkipRule.NODE_STATE for name in ("endpoints", "endpointslices", "nodes")},
+    ("cilium.io", "ciliumendpoints"): SkipRule.NODE_STATE,
+    ("cilium.io", "ciliumendpointslices"): SkipRule.NODE_STATE,
+    ("cilium.io", "ciliumnodes"): SkipRule.NODE_STATE,
     ("coordination.k8s.io", "leasecandidates"): SkipRule.NODE_STATE,
     ("internal.apiserver.k8s.io", "storageversions"): SkipRule.CLUSTER_GENERATED,
     ("k3s.cattle.io", "addons"): SkipRule.CLUSTER_GENERATED,
@@ -50,6 +58,8 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
     ("storage.k8s.io", "csistoragecapacities"): SkipRule.NODE_STATE,
     ("storage.k8s.io", "volumeattachments"): SkipRule.NODE_STATE,
 }
+"""The resource types that are never restored, by API group and plural."""
+
 _NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM: Final = "kube-system"
 _LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
@@ -63,8 +73,14 @@ _PACKAGED_CHART: Final = re.compile(re.escape("https://%{KUBERNETES_API}%/") + k
 
 _GENERATED_METADATA: Final = frozenset(
     {
-        *("uid", "resourceVersion", "generation", "creationTimestamp", "managedFields", "selfLink"),
-        *("deletionTimestamp", "deletionGracePeriodSeconds"),
+        "uid",
+        "resourceVersion",
+        "generation",
+        "creationTimestamp",
+        "managedFields",
+        "selfLink",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
         # Owners get new UIDs, and the garbage collector deletes objects that refer to a missing UID.
         # drkit.sources.objects.restore.owners restores the references once the owners exist.
         "ownerReferences",
@@ -74,32 +90,51 @@ _GENERATED_ANNOTATIONS: Final = frozenset(
     {
         "deployment.kubernetes.io/revision",  # restarts at 1 in a new cluster
         "deprecated.daemonset.template.generation",
-        *("pv.kubernetes.io/bind-completed", "pv.kubernetes.io/bound-by-controller"),
-        *("volume.kubernetes.io/selected-node", "volume.kubernetes.io/storage-provisioner"),
+        "pv.kubernetes.io/bind-completed",
+        "pv.kubernetes.io/bound-by-controller",
+        "volume.kubernetes.io/selected-node",
+        "volume.kubernetes.io/storage-provisioner",
         "volume.beta.kubernetes.io/storage-provisioner",
     }
 )
-_CONTROLLER_UID: Final = frozenset({"controller-uid", "batch.kubernetes.io/controller-uid"})
+_JOB_UID_LABELS: Final = frozenset({"controller-uid", "batch.kubernetes.io/controller-uid"})
+
 _REBUILDING_OPERATORS: Final = frozenset(
     {"postgresql.cnpg.io", "cert-manager.io", "acme.cert-manager.io", "longhorn.io", "helm.cattle.io", "k3s.cattle.io"}
 )
 """API groups whose operators rebuild their objects' status and dependents, and would be misled by the old ones."""
 _OBSERVING_GROUPS: Final = frozenset(
-    f"{name}.k8s.io"
-    for name in (
-        *("admissionregistration", "apiextensions", "apiregistration", "certificates", "flowcontrol.apiserver"),
-        *("gateway.networking", "networking", "resource", "snapshot.storage", "storage", "storagemigration"),
-    )
+    {
+        "admissionregistration.k8s.io",
+        "apiextensions.k8s.io",
+        "apiregistration.k8s.io",
+        "certificates.k8s.io",
+        "flowcontrol.apiserver.k8s.io",
+        "gateway.networking.k8s.io",
+        "networking.k8s.io",
+        "resource.k8s.io",
+        "snapshot.storage.k8s.io",
+        "storage.k8s.io",
+        "storagemigration.k8s.io",
+    }
 )
-"""Other groups under k8s.io belong to add-ons that may keep data in a status, as the vertical pod autoscaler does."""
+"""API groups in which a status only reports what a controller observes.
+
+Other groups under k8s.io belong to add-ons that may keep data in a status, as the vertical pod autoscaler does.
+"""
 SNAPSHOT_GROUP: Final = "snapshot.storage.k8s.io"
 _GENERATED_DEPENDENTS: Final = frozenset(
     {
-        *(("Deployment", "ReplicaSet"), ("StatefulSet", "ControllerRevision"), ("DaemonSet", "ControllerRevision")),
-        *(("CronJob", "Job"), ("Service", "EndpointSlice"), ("Endpoints", "EndpointSlice")),
+        ("Deployment", "ReplicaSet"),
+        ("StatefulSet", "ControllerRevision"),
+        ("DaemonSet", "ControllerRevision"),
+        ("CronJob", "Job"),
+        ("Service", "EndpointSlice"),
+        ("Endpoints", "EndpointSlice"),
     }
 )
 """The kinds of an owner and of the dependents that Kubernetes creates for it."""
+
 NODE_STORAGE: Final = ("local-path", "longhorn", "topolvm", "openebs", "rook", "linstor", "hostpath", "directpv")
 """Parts of the names of provisioners that keep data on the cluster's own disks."""
 _REFERENCE_IDENTITY: Final = ("uid", "resourceVersion")
@@ -107,79 +142,109 @@ _ADDRESS_FIELDS: Final = ("clusterIP", "clusterIPs")
 
 
 def skip_reason(obj: Object, kind: Resource) -> str:
-    """Return why a restore skips an object, or an empty string if the object is applied."""
-    kind_reason = SKIPPED_KINDS.get((kind.group, kind.plural))
-    if kind_reason:
-        return kind_reason
+    """Return the ``SkipRule`` by which a restore skips an object, or an empty string if the object is applied.
+
+    Args:
+        obj: the object as the API server returned it. The rules need its status and its owners.
+    """
+    resource_type = (kind.group, kind.plural)
+    if resource_type in SKIPPED_KINDS:
+        return SKIPPED_KINDS[resource_type]
     if "create" not in kind.verbs:
         return SkipRule.CLUSTER_GENERATED
+
     if kind.kind in {"Job", "Pod"} and is_volume_job(obj):
         return SkipRule.NODE_STATE
-    metadata = fields.mapping(obj, "metadata")
-    # An owner cannot regenerate the same passwords or certificates.
-    if (kind.group, kind.plural) != ("", "secrets") and (reason := _skip_dependent(obj, kind)):
-        return reason
+
+    # A Secret is restored even if it has an owner, which cannot regenerate the same passwords or certificates.
+    if resource_type != ("", "secrets"):
+        reason = _skip_dependent(obj, kind)
+        if reason:
+            return reason
+
     # A deleted claim or volume stays in service for as long as it is used.
+    metadata = fields.mapping(obj, "metadata")
     if metadata.get("deletionTimestamp") and fields.at(obj, "status", "phase") != "Bound":
         return SkipRule.BEING_DELETED
-    rule = _SKIP_RULES.get((kind.group, kind.plural))
+
+    rule = _SKIP_RULES.get(resource_type)
     return rule(obj, metadata) if rule else ""
 
 
 def _skip_dependent(obj: Object, kind: Resource) -> str:
-    """Skip only what an owner is known to recreate. An unknown operator may create an object only once."""
     for owner in fields.items(obj, "metadata", "ownerReferences"):
         if fields.at(owner, "controller") is not True:
             continue
-        group = fields.api_group(owner)
+
+        owner_group = fields.api_group(owner)
         owner_kind = fields.text(owner, "kind")
-        if not group and owner_kind in {"Pod", "Node"} and _is_machine_state(obj, owner):
+
+        belongs_to_pod_or_node = not owner_group and owner_kind in {"Pod", "Node"}
+        if belongs_to_pod_or_node and _is_node_state(obj, owner):
             return SkipRule.NODE_STATE
-        if (owner_kind, kind.kind) == ("PersistentVolumeClaim", "Pod"):  # it only mounts the volume for a backup
+
+        # A pod that a claim owns only mounts the volume for a backup.
+        if kind.kind == "Pod" and owner_kind == "PersistentVolumeClaim":
             return SkipRule.NODE_STATE
-        if (
-            (kind.kind == "Pod" and (group or owner_kind in {"ReplicationController", "ReplicaSet"}))
-            or (owner_kind, kind.kind) in _GENERATED_DEPENDENTS
-            or group in _REBUILDING_OPERATORS
-            or (kind.group == "cert-manager.io" and owner_kind in {"Ingress", "Gateway"})
-        ):
+
+        if _is_recreated_by_owner(kind, owner_group, owner_kind):
             return SkipRule.OWNER_GENERATED
+
     return ""
 
 
-def _is_machine_state(obj: Object, owner: Object) -> bool:
+def _is_recreated_by_owner(kind: Resource, owner_group: str, owner_kind: str) -> bool:
+    """Return whether the owner is known to recreate such a dependent. An unknown operator may create it only once."""
+    if owner_group in _REBUILDING_OPERATORS or (owner_kind, kind.kind) in _GENERATED_DEPENDENTS:
+        return True
+
+    recreates_pods = bool(owner_group) or owner_kind in {"ReplicationController", "ReplicaSet"}
+    if kind.kind == "Pod" and recreates_pods:
+        return True
+
+    return kind.group == "cert-manager.io" and owner_kind in {"Ingress", "Gateway"}
+
+
+def _is_node_state(obj: Object, owner: Object) -> bool:
     """Return whether the dependent of a pod or node is only a lock, an ephemeral claim or a record of the node."""
     if obj.get("data") or obj.get("binaryData"):
         return False
+
     if obj.get("kind") in ("PersistentVolumeClaim", "ResourceClaim"):
-        return fields.name(obj).startswith(f"{fields.text(owner, 'name')}-")
-    return owner["kind"] == "Node" or obj.get("kind") in ("ConfigMap", "Lease")
+        # An ephemeral claim is named after its pod.
+        owner_name = fields.text(owner, "name")
+        return fields.name(obj).startswith(f"{owner_name}-")
+
+    is_lock = obj.get("kind") in ("ConfigMap", "Lease")
+    return owner["kind"] == "Node" or is_lock
 
 
 def has_unknown_operator(obj: Object) -> bool:
     """Return whether a custom resource owns the object, and its operator is not known to recreate dependents."""
     owners = fields.items(obj, "metadata", "ownerReferences")
     groups = {fields.api_group(owner) for owner in owners}
+
+    # The API group of a custom resource always contains a dot.
     return any("." in group for group in groups - _REBUILDING_OPERATORS)
 
 
 def is_finished_job(obj: Object) -> bool:
     """Return whether the object is a Job that has completed or failed."""
-    is_job = (obj.get("apiVersion"), obj.get("kind")) == ("batch/v1", "Job")
+    is_job = obj.get("apiVersion") == "batch/v1" and obj.get("kind") == "Job"
     return is_job and (fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed"))
 
 
 def is_volume_job(obj: Object) -> bool:
     """Return whether a Job or a pod only reads or fills a volume for a drkit process, which no restore brings back."""
-    return fields.namespace(obj).endswith("-volumes") and VOLUME_JOB_LABELS.items() <= fields.labels(obj).items()
+    is_in_volume_namespace = fields.namespace(obj).endswith("-volumes")
+    return is_in_volume_namespace and VOLUME_JOB_LABELS.items() <= fields.labels(obj).items()
 
 
 def is_status_rebuilt(kind: Resource) -> bool:
     """Return whether a controller is known to derive the status of this kind from the new cluster."""
-    group = kind.group
-    return (
-        "." not in group or group.endswith(".fluxcd.io") or group in _OBSERVING_GROUPS or group in _REBUILDING_OPERATORS
-    )
+    is_built_in = "." not in kind.group
+    is_flux = kind.group.endswith(".fluxcd.io")
+    return is_built_in or is_flux or kind.group in _OBSERVING_GROUPS or kind.group in _REBUILDING_OPERATORS
 
 
 def is_account_token(obj: Object) -> bool:
@@ -198,82 +263,106 @@ def stores_on_nodes(provisioner_name: str) -> bool:
 
 
 def was_set_by_client(obj: Object, field: str) -> bool:
-    """Return whether a client set a field of the spec, at any depth, rather than leaving it to the cluster."""
-    applied = fields.text(obj, "metadata", "annotations", _LAST_APPLIED)
-    managed = [fields.at(entry, "fieldsV1", "f:spec") for entry in fields.items(obj, "metadata", "managedFields")]
-    return f'"{field}":' in applied or f'"f:{field}":' in json.dumps(managed)
+    """Return whether a client set a field of the spec, at any depth, rather than leaving it to the cluster.
 
+    This searches kubectl's last applied configuration and ``managedFields`` for a key such as ``nodeName``.
+    """
+    last_applied = fields.text(obj, "metadata", "annotations", _LAST_APPLIED)
+    if f'"{field}":' in last_applied:
+        return True
 
-def _is_one_of(value: Any, choices: Collection[str]) -> bool:
-    return isinstance(value, str) and value in choices
+    managers = fields.items(obj, "metadata", "managedFields")
+    managed_specs = [fields.at(entry, "fieldsV1", "f:spec") for entry in managers]
+    return f'"f:{field}":' in json.dumps(managed_specs)
 
 
 def _skip_secret(obj: Object, metadata: Mapping[str, Any]) -> str:
     if obj.get("type") == "bootstrap.kubernetes.io/token":
         return SkipRule.CLUSTER_IDENTITY
-    if fields.mapping(metadata, "labels").get("cert-manager.io/next-private-key") == "true":
+    if fields.text(metadata, "labels", "cert-manager.io/next-private-key") == "true":
         return SkipRule.OWNER_GENERATED
+
     name = str(metadata.get("name"))
-    if metadata.get("namespace") == _KUBE_SYSTEM and (name == "k3s-serving" or name.endswith(_NODE_PASSWORD_SUFFIX)):
+    is_k3s_credential = name == "k3s-serving" or name.endswith(_NODE_PASSWORD_SUFFIX)
+    if metadata.get("namespace") == _KUBE_SYSTEM and is_k3s_credential:
         return SkipRule.CLUSTER_IDENTITY
+
     return ""
 
 
 def _skip_config_map(_: Object, metadata: Mapping[str, Any]) -> str:
-    name = metadata.get("name")
+    name = fields.text(metadata, "name")
     if name == "kube-root-ca.crt":
         return SkipRule.CLUSTER_GENERATED
-    if _is_one_of(name, _API_SERVER_CONFIG_MAPS) and metadata.get("namespace") == _KUBE_SYSTEM:
-        return SkipRule.CLUSTER_GENERATED
-    if name == RESTORE_RECORD and metadata.get("namespace") == _KUBE_SYSTEM:
-        return SkipRule.CLUSTER_IDENTITY
+
+    if metadata.get("namespace") == _KUBE_SYSTEM:
+        if name in _API_SERVER_CONFIG_MAPS:
+            return SkipRule.CLUSTER_GENERATED
+        if name == RESTORE_RECORD:
+            return SkipRule.CLUSTER_IDENTITY
+
     return ""
 
 
 def _skip_pod(obj: Object, metadata: Mapping[str, Any]) -> str:
-    if _is_one_of(fields.mapping(obj, "status").get("phase"), {"Succeeded", "Failed"}):
+    if fields.text(obj, "status", "phase") in {"Succeeded", "Failed"}:
         return SkipRule.FINISHED
-    if "kubernetes.io/config.mirror" in fields.mapping(metadata, "annotations"):
-        return SkipRule.NODE_STATE
-    return ""
+
+    is_static_pod = "kubernetes.io/config.mirror" in fields.mapping(metadata, "annotations")
+    return SkipRule.NODE_STATE if is_static_pod else ""
 
 
 def _skip_job(obj: Object, _: Mapping[str, Any]) -> str:
-    # Its manifest would run it again. A restore creates it from the raw object, with its status.
+    # Applying the manifest would run a finished Job again. A restore creates it from the raw object, with its status.
     return SkipRule.FINISHED if is_finished_job(obj) else ""
 
 
 def _skip_lease(obj: Object, metadata: Mapping[str, Any]) -> str:
     if not fields.text(obj, "spec", "renewTime"):  # no process uses it as a lock
         return ""
+
     # A chart declares a Lease if its controller is not allowed to create one.
-    is_declared = _LAST_APPLIED in fields.mapping(metadata, "annotations") or any(
-        fields.text(entry, "operation") == "Apply" or re.fullmatch("helm|kubectl.*", fields.text(entry, "manager"))
-        for entry in fields.items(metadata, "managedFields")
-    )
-    return "" if is_declared and metadata.get("namespace") != "kube-node-lease" else SkipRule.NODE_STATE
+    if _is_declared(metadata) and metadata.get("namespace") != "kube-node-lease":
+        return ""
+
+    return SkipRule.NODE_STATE
+
+
+def _is_declared(metadata: Mapping[str, Any]) -> bool:
+    """Return whether kubectl, Helm or server-side apply has written the object."""
+    if _LAST_APPLIED in fields.mapping(metadata, "annotations"):
+        return True
+
+    for entry in fields.items(metadata, "managedFields"):
+        manager = fields.text(entry, "manager")
+        if fields.text(entry, "operation") == "Apply" or re.fullmatch("helm|kubectl.*", manager):
+            return True
+
+    return False
 
 
 def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
     labels = fields.mapping(metadata, "labels")
     annotations = fields.mapping(metadata, "annotations")
-    generated = (
+
+    # Hand-written endpoints of a service without a selector are restored: no controller recreates them.
+    is_generated = (
         labels.get("endpoints.kubernetes.io/managed-by") == "endpoint-controller"
         or "endpoints.kubernetes.io/last-change-trigger-time" in annotations
         or "control-plane.alpha.kubernetes.io/leader" in annotations
         or _is_kubernetes_service(metadata)
     )
-    # Hand-written endpoints of a service without a selector are restored: no controller recreates them.
-    return SkipRule.OWNER_GENERATED if generated else ""
+    return SkipRule.OWNER_GENERATED if is_generated else ""
 
 
 def _skip_endpoint_slice(_: Object, metadata: Mapping[str, Any]) -> str:
-    generated = fields.text(metadata, "labels", "endpointslice.kubernetes.io/managed-by").endswith(".k8s.io")
-    return SkipRule.OWNER_GENERATED if generated or _is_kubernetes_service(metadata) else ""
+    manager = fields.text(metadata, "labels", "endpointslice.kubernetes.io/managed-by")
+    is_generated = manager.endswith(".k8s.io") or _is_kubernetes_service(metadata)
+    return SkipRule.OWNER_GENERATED if is_generated else ""
 
 
 def _skip_daemon_set(_: Object, metadata: Mapping[str, Any]) -> str:
-    # The name ends with the service's UID, which differs in a new cluster.
+    # k3s's ServiceLB ends the name of each DaemonSet with its Service's UID, which differs in a new cluster.
     is_service_lb = "svccontroller.k3s.cattle.io/svcname" in fields.mapping(metadata, "labels")
     return SkipRule.CLUSTER_GENERATED if is_service_lb else ""
 
@@ -296,8 +385,9 @@ def _has_name_conflict(definition: Object) -> bool:
 
 
 def _skip_definition(obj: Object, _: Mapping[str, Any]) -> str:
-    # In a new cluster, it could take the name from the CRD that has objects.
-    return SkipRule.NAME_CONFLICT if _has_name_conflict(obj) and not fields.has_condition(obj, "Established") else ""
+    # In a new cluster, a CRD that was never served could take the contested name from the CRD that has objects.
+    was_never_served = _has_name_conflict(obj) and not fields.has_condition(obj, "Established")
+    return SkipRule.NAME_CONFLICT if was_never_served else ""
 
 
 def _skip_service_cidr(_: Object, metadata: Mapping[str, Any]) -> str:
@@ -310,8 +400,13 @@ def _skip_flow_control(_: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_volume(obj: Object, _: Mapping[str, Any]) -> str:
-    on_node = stores_on_nodes(provisioner(obj)) or fields.mapping(obj, "spec").keys() & {"hostPath", "local"}
-    return SkipRule.LOST_VOLUME if provisioner(obj) and on_node else ""
+    provisioner_name = provisioner(obj)
+    if not provisioner_name:
+        return ""
+
+    spec = fields.mapping(obj, "spec")
+    is_on_node = stores_on_nodes(provisioner_name) or "hostPath" in spec or "local" in spec
+    return SkipRule.LOST_VOLUME if is_on_node else ""
 
 
 def is_packaged_chart(obj: Object) -> bool:
@@ -341,57 +436,83 @@ _SKIP_RULES: Final[Mapping[tuple[str, str], Callable[[Object, Mapping[str, Any]]
     ("helm.cattle.io", "helmcharts"): _skip_helm_chart,
     ("networking.k8s.io", "servicecidrs"): _skip_service_cidr,
 }
-
-
-def strip_generated_fields(obj: Object) -> Object:
-    """Return a copy without cluster-generated fields. Malformed parts are left for the API server to reject."""
-    result = {key: value for key, value in obj.items() if key != "status"}
-    metadata = obj.get("metadata")
-    if isinstance(metadata, dict):
-        result["metadata"] = _strip_metadata(metadata)
-        if obj.get("kind") == "Job":
-            result["metadata"] = _without_controller(result["metadata"])
-    rule = _STRIP_RULES.get(f"{obj.get('apiVersion')} {obj.get('kind')}")
-    spec = obj.get("spec")
-    if rule is not None and isinstance(spec, dict):
-        result["spec"] = rule(obj, spec)
-    return _without_token(result) if is_account_token(obj) else result
+"""By API group and plural. Each rule takes an object and its metadata, and answers like ``skip_reason``."""
 
 
 def desired_state(kind: Resource, obj: Object) -> Object:
-    """Return what a restore applies: the stripped object, with a claim's binding and any status that is data."""
-    result = strip_generated_fields(obj)
+    """Return what a restore applies.
+
+    That is the result of ``strip_generated_fields``, except that a claim stays bound to its volume, and that a status
+    is kept if no controller would rebuild it.
+    """
+    desired = strip_generated_fields(obj)
+
     if "status" in obj and (is_finished_job(obj) or not is_status_rebuilt(kind)):
-        result["status"] = obj["status"]
+        desired["status"] = obj["status"]
+
     if is_claim(obj) and fields.text(obj, "spec", "volumeName"):
-        # A claim without a class would get the default one, which its volume does not have.
-        annotated = fields.text(obj, "metadata", "annotations", "volume.beta.kubernetes.io/storage-class")
-        result["spec"] = obj["spec"] if annotated else {"storageClassName": "", **obj["spec"]}
-    return result
+        annotated_class = fields.text(obj, "metadata", "annotations", "volume.beta.kubernetes.io/storage-class")
+        if annotated_class:
+            desired["spec"] = obj["spec"]
+        else:
+            # A claim without a class would get the default one, which its volume does not have.
+            desired["spec"] = {"storageClassName": "", **obj["spec"]}
+
+    return desired
+
+
+def strip_generated_fields(obj: Object) -> Object:
+    """Return a new object without the status and the other fields that the cluster has generated.
+
+    Malformed parts are left for the API server to reject.
+    """
+    stripped = {key: value for key, value in obj.items() if key != "status"}
+
+    metadata = obj.get("metadata")
+    if isinstance(metadata, dict):
+        stripped["metadata"] = _strip_metadata(metadata)
+        if obj.get("kind") == "Job":
+            stripped["metadata"] = _without_job_uid(stripped["metadata"])
+
+    rule = _STRIP_RULES.get(f"{obj.get('apiVersion')} {obj.get('kind')}")
+    spec = obj.get("spec")
+    if rule is not None and isinstance(spec, dict):
+        stripped["spec"] = rule(obj, spec)
+
+    if is_account_token(obj):
+        return _without_token(stripped)
+    return stripped
 
 
 def is_claim(obj: Object) -> bool:
     """Return whether the object is a PersistentVolumeClaim."""
-    return (obj.get("apiVersion"), obj.get("kind")) == ("v1", "PersistentVolumeClaim")
+    return obj.get("apiVersion") == "v1" and obj.get("kind") == "PersistentVolumeClaim"
 
 
 def unbind_claim(obj: Object) -> Object:
     """Return a claim that gets a new volume. Other objects are returned as they are."""
-    return {**obj, "spec": _strip_claim(obj, fields.mapping(obj, "spec"))} if is_claim(obj) else obj
+    if not is_claim(obj):
+        return obj
+    return {**obj, "spec": _strip_claim(obj, fields.mapping(obj, "spec"))}
 
 
 def without_cluster_ip(service: Object) -> Object:
     """Return a Service whose address the cluster assigns. A headless Service stays headless."""
     spec = fields.mapping(service, "spec")
-    return service if spec.get("clusterIP") == "None" else {**service, "spec": _without(spec, _ADDRESS_FIELDS)}
+    if spec.get("clusterIP") == "None":
+        return service
+    return {**service, "spec": _without(spec, _ADDRESS_FIELDS)}
 
 
 def _without_token(secret: Object) -> Object:
     """Remove what the old cluster issued, so that the new cluster fills the Secret."""
     metadata = dict(fields.mapping(secret, "metadata"))
     metadata["annotations"] = _without(fields.mapping(metadata, "annotations"), ("kubernetes.io/service-account.uid",))
+
     if labels := fields.mapping(metadata, "labels"):
-        metadata["labels"] = _without(labels, (key for key in labels if key.startswith("kubernetes.io/legacy-token-")))
+        token_labels = [key for key in labels if key.startswith("kubernetes.io/legacy-token-")]
+        metadata["labels"] = _without(labels, token_labels)
+
     return {
         **_without(secret, ("immutable",)),
         "metadata": metadata,
@@ -400,13 +521,15 @@ def _without_token(secret: Object) -> Object:
 
 
 def _strip_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    result = {key: value for key, value in metadata.items() if key not in _GENERATED_METADATA}
-    annotations = result.get("annotations")
+    stripped = _without(metadata, _GENERATED_METADATA)
+
+    annotations = stripped.get("annotations")
     if isinstance(annotations, dict) and not _GENERATED_ANNOTATIONS.isdisjoint(annotations):
-        result |= {"annotations": _without(annotations, _GENERATED_ANNOTATIONS)}
-        if not result["annotations"]:
-            del result["annotations"]
-    return result
+        stripped["annotations"] = _without(annotations, _GENERATED_ANNOTATIONS)
+        if not stripped["annotations"]:
+            del stripped["annotations"]
+
+    return stripped
 
 
 def _without(mapping: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
@@ -415,54 +538,79 @@ def _without(mapping: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
 
 
 def _strip_claim(_: Object, spec: Mapping[str, Any]) -> dict[str, Any]:
+    if not spec.get("volumeName"):
+        return dict(spec)
+
     # The snapshot or claim that once filled the volume may no longer exist, and a new claim would wait for it.
-    return _without(spec, ("volumeName", "dataSource", "dataSourceRef") if spec.get("volumeName") else ())
+    return _without(spec, ("volumeName", "dataSource", "dataSourceRef"))
 
 
 def _strip_volume(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     claim = spec.get("claimRef")
-    # The UID of the deleted claim keeps a released volume from being bound to a newer claim of the same name.
-    if not isinstance(claim, dict) or _is_one_of(fields.at(obj, "status", "phase"), {"Released", "Failed"}):
+    if not isinstance(claim, dict):
         return spec
+
+    # The UID of the deleted claim keeps a released volume from being bound to a newer claim of the same name.
+    if fields.text(obj, "status", "phase") in {"Released", "Failed"}:
+        return spec
+
     return {**spec, "claimRef": _without(claim, _REFERENCE_IDENTITY)}
 
 
 def _strip_job(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
     if spec.get("manualSelector"):
         return spec
-    result = _without(spec, ("selector",))  # contains the Job's UID
+
+    # The generated selector contains the Job's UID, and so do the labels that it matches.
+    stripped = _without(spec, ("selector",))
     template = spec.get("template")
     if isinstance(template, dict) and isinstance(template.get("metadata"), dict):
-        result["template"] = {**template, "metadata": _without_controller(template["metadata"])}
-    return result
+        stripped["template"] = {**template, "metadata": _without_job_uid(template["metadata"])}
+
+    return stripped
 
 
-def _without_controller(metadata: dict[str, Any]) -> dict[str, Any]:
+def _without_job_uid(metadata: dict[str, Any]) -> dict[str, Any]:
     labels = metadata.get("labels")
-    return {**metadata, "labels": _without(labels, _CONTROLLER_UID)} if isinstance(labels, dict) else metadata
+    if not isinstance(labels, dict):
+        return metadata
+    return {**metadata, "labels": _without(labels, _JOB_UID_LABELS)}
 
 
 def _strip_pod(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    # Admission derives these from the pod's classes. Ephemeral containers can only be added to a running pod.
-    result = _without(spec, ("priority", "preemptionPolicy", "overhead", "ephemeralContainers"))
-    return result if was_set_by_client(obj, "nodeName") else _without(result, ("nodeName",))
+    # Admission derives the first three from the pod's classes. Ephemeral containers can only be added to a running pod.
+    dropped = ["priority", "preemptionPolicy", "overhead", "ephemeralContainers"]
+    if not was_set_by_client(obj, "nodeName"):
+        dropped.append("nodeName")
+
+    return _without(spec, dropped)
 
 
 def _strip_definition(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    return {**spec, "names": fields.mapping(obj, "status", "acceptedNames")} if _has_name_conflict(obj) else spec
+    if not _has_name_conflict(obj):
+        return spec
+
+    # Another CRD has one of the requested names, so keep the names under which this one was served.
+    return {**spec, "names": fields.mapping(obj, "status", "acceptedNames")}
 
 
 def _strip_snapshot(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
+    content_name = fields.text(obj, "status", "boundVolumeSnapshotContentName")
+    if not content_name:
+        return spec
+
     # With its claim as the source, the controller would take a new snapshot under the old name.
-    content = fields.text(obj, "status", "boundVolumeSnapshotContentName")
-    return {**spec, "source": {"volumeSnapshotContentName": content}} if content else spec
+    return {**spec, "source": {"volumeSnapshotContentName": content_name}}
 
 
 def _strip_snapshot_content(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     # The controller deletes a snapshot whose reference has the UID of a missing object.
-    result = {**spec, "volumeSnapshotRef": _without(fields.mapping(spec, "volumeSnapshotRef"), _REFERENCE_IDENTITY)}
-    handle = fields.text(obj, "status", "snapshotHandle")
-    return {**result, "source": {"snapshotHandle": handle}} if handle else result
+    reference = _without(fields.mapping(spec, "volumeSnapshotRef"), _REFERENCE_IDENTITY)
+    stripped = {**spec, "volumeSnapshotRef": reference}
+
+    if handle := fields.text(obj, "status", "snapshotHandle"):
+        stripped["source"] = {"snapshotHandle": handle}
+    return stripped
 
 
 _STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, Any]]]] = {
@@ -474,3 +622,4 @@ _STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, An
     f"{SNAPSHOT_GROUP}/v1 VolumeSnapshot": _strip_snapshot,
     f"{SNAPSHOT_GROUP}/v1 VolumeSnapshotContent": _strip_snapshot_content,
 }
+"""By ``apiVersion`` and kind. Each rule takes an object and its spec, and returns the spec to apply."""

@@ -2,27 +2,42 @@
 
 from __future__ import annotations
 
+import logging
+
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.restorable import RESTORE_RECORD
 from drkit.common.errors import KubeRefused
 
+_log = logging.getLogger(__name__)
+
 
 def query_restore_id(kube: KubeClient) -> str:
-    """Return the restore that built the cluster. The account for backups may list ConfigMaps, but not get one.
+    """Return the id of the restore that built the cluster, or an empty string if none is recorded.
 
     Raises:
         SourceFailed: the API does not respond, or refuses.
     """
-    found = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
-    return next((fields.text(item, "data", "restore") for item in found.get("items") or ()), "")
+    # The account for backups may list ConfigMaps, but not get one.
+    response = kube.get(f"/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3D{RESTORE_RECORD}")
+
+    config_maps = fields.items(response, "items")
+    if not config_maps:
+        return ""
+    return fields.text(config_maps[0], "data", "restore")
 
 
 def read_restore_id(kube: KubeClient) -> str:
-    """Return the result of ``query_restore_id``, or an empty string if the API refuses."""
+    """Return the result of ``query_restore_id``, or an empty string if the API refuses.
+
+    Raises:
+        SourceFailed: the API does not respond, or its refusal is marked as transient.
+    """
     try:
         return query_restore_id(kube)
     except KubeRefused as error:
         if error.transient:
             raise
+
+        _log.info("assuming that no restore built this cluster: reading its record failed with status %s", error.status)
         return ""

@@ -15,7 +15,7 @@ from drkit.cluster.kube.transport import shutdown_socket
 
 _Result = TypeVar("_Result")
 _RECHECK_MILLISECONDS = 500
-"""TLS can make a writer wait for incoming data, which the reader may consume first."""
+"""The longest single wait. TLS can make a writer wait for incoming data, which the reader may consume first."""
 
 
 class SharedSocket:
@@ -25,8 +25,8 @@ class SharedSocket:
     request that is sent while the reader handles a TLS 1.3 session ticket can get lost. Each call therefore holds a
     lock and never blocks, and waiting happens outside the lock.
 
-    ``close`` keeps the file descriptor. The next opened file would reuse it, and a reader that is still in OpenSSL
-    would write a 24-byte alert into that file.
+    ``close`` keeps the file descriptor. Otherwise the next opened file would reuse it, and a reader that is still in
+    OpenSSL would write a 24-byte alert into that file.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -45,9 +45,10 @@ class SharedSocket:
         return self._retry(partial(self._socket.recv, size), select.POLLIN)
 
     def sendall(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            rest = rest[self._retry(partial(self._socket.send, rest), select.POLLOUT) :]
+        unsent = memoryview(data)
+        while unsent:
+            sent_bytes = self._retry(partial(self._socket.send, unsent), select.POLLOUT)
+            unsent = unsent[sent_bytes:]
 
     def shutdown(self, how: int) -> None:
         socket.socket.shutdown(self._socket, how)  # below TLS: SSLSocket.shutdown would switch decryption off
@@ -60,7 +61,12 @@ class SharedSocket:
         with self._lock:
             self._socket.close()
 
-    def _retry(self, operation: Callable[[], _Result], usual_event: int) -> _Result:
+    def _retry(self, operation: Callable[[], _Result], plain_event: int) -> _Result:
+        """Repeat a non-blocking operation until it succeeds.
+
+        Args:
+            plain_event: what to wait for without TLS. With TLS, OpenSSL reports what it needs.
+        """
         started = time.monotonic()
         while True:
             poll = select.poll()
@@ -72,7 +78,8 @@ class SharedSocket:
                 except ssl.SSLWantWriteError:
                     poll.register(self._socket, select.POLLOUT)
                 except BlockingIOError:
-                    poll.register(self._socket, usual_event)
+                    poll.register(self._socket, plain_event)
+
             if self._timeout is not None and time.monotonic() - started >= self._timeout:
                 raise TimeoutError("timed out")
             poll.poll(_RECHECK_MILLISECONDS)

@@ -3,15 +3,29 @@
 # PID 1 inherits the children of a process that exits. PostgreSQL takes such a child for a crashed backend, and other
 # servers never reap it. So each shell here waits for its children, and programs are stopped from the leaves up.
 # Signals go to single descendants, never to a process group.
+#
+# IS_SUBREAPER is not empty if this shell inherits orphaned descendants in place of PID 1.
+# MARKER is printed after the output if the program succeeds.
+#
+# Two functions run side by side, and each ends the other: forward_input stops the program when stdin ends, and
+# run_program kills forward_input's cat when the program exits. The file descriptors are:
+#   3     the original stdin
+#   4     the original stderr, which pod_exec.py has moved there
+#   5, 6  the reading and the writing end of a pipe from run_program back to forward_input
+#
+# pod_exec.py removes the lines that hold only a comment before it sends this script.
 is_subreaper=$1 marker=$2
 shift 2
+
 [ /proc/self -ef "/proc/$$" ] || { echo "the container has no /proc of its own" >&4; exit 1; }
 exec 3<&0 </dev/null
 
+# Not every sleep accepts fractions of a second.
 pause() { sleep "$1" || sleep 1; }
 
 # Print the ids of this process and of its parent.
 identify() {
+    # The line is "ID (NAME) STATE PARENT ...", and NAME may contain spaces. See proc(5).
     read -r stat </proc/self/stat
     set -- "${stat%% *}" ${stat##*) }
     echo "$1 $3"
@@ -21,6 +35,8 @@ identify() {
 is_running() {
     read -r stat <"/proc/$1/stat" || return
     set -- "$2" ${stat##*) }
+
+    # $1 is now the expected parent, $3 the real one, and $32 the mask of ignored signals. Bit 14 is TERM.
     state=$2 ignores_term=$((${32:-0} >> 14 & 1))
     [ "$3" = "$1" ] && [ "$state" != Z ]
 }
@@ -52,11 +68,13 @@ await() {
 terminate() {
     # A script ignores TERM while it cleans up.
     is_running "$@" && [ "$ignores_term" = 0 ] || return 0
+
     if has_children "$1"; then
         for child in $children; do stop "$child" "$1"; done
         # Programs ignore URG by default. A script that waits for its children can trap it, to start no further one.
         [ "$is_subreaper" ] || { kill -s URG "$1"; return 1; }
     fi
+
     kill -s TERM "$1"
 }
 
@@ -64,6 +82,7 @@ terminate() {
 stop() {
     local attempts=0
     is_running "$@" || return 0
+
     if [ "$ignores_term" = 0 ] && kill -s STOP "$1"; then
         while await is_suspended "$@" && ! terminate "$@" && [ $((attempts += 1)) -lt 1000 ]; do
             kill -s CONT "$1"
@@ -71,21 +90,28 @@ stop() {
         done
         is_running "$@" && kill -s CONT "$1"
     fi
+
     await has_exited "$@"
 }
 
+# Print the ids of cat and of its parent, pass stdin on until it ends, and then stop the program.
 forward_input() {
     (identify; exec cat <&3)
     read -r program parent <&5
     until stop "$program" "$parent"; do exec >/dev/null; done
 }
 
+# Run the program on the output of forward_input, and return its status.
 run_program() {
     read -r forwarder parent
     (identify >&6; exec "$@" 2>&4 3<&- 4>&- 5<&- 6>&-)
     status=$?
+
+    # If cat still runs, the program has ended by itself.
     is_running "$forwarder" "$parent" && kill -s KILL "$forwarder" && return "$status"
+
     # The input has ended. A script may report success although its children were stopped.
+    # 143 is the status of a process that TERM has ended.
     return $((status ? status : 143))
 }
 
@@ -101,5 +127,6 @@ while has_children $$; do
     for child in $children; do stop "$child" $$; done
     pause 0.01
 done
+
 [ "$status" -ne 0 ] || printf %s "$marker"
 exit "$status"

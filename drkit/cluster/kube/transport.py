@@ -1,6 +1,6 @@
 """Requests and watches through the official Kubernetes client, with rate limiting and retries.
 
-Responses stay raw, because the client's models drop unknown fields. Its own retries cover only GET and HEAD.
+Responses stay raw, because the client's models drop unknown fields. The client itself retries only GET and HEAD.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from urllib3 import HTTPResponse
@@ -32,14 +32,17 @@ from drkit.common.text_format import join_host_port
 
 ATTEMPTS: Final = 6
 MAX_RETRY_SECONDS: Final = 30.0
-"""Also caps ``Retry-After``."""
+"""The longest pause between two attempts, even if ``Retry-After`` asks for more."""
 _FIRST_RETRY_SECONDS: Final = 0.2
-MAX_RESPONSE_BYTES: Final = 256 * 1024 * 1024
-_BLOCK: Final = 256 * 1024
 _TRANSIENT_STATUSES: Final = frozenset({429, 502, 503, 504})
 """Status 500 is retried only for GET, because webhooks also reject writes with it."""
-_DOT_SEGMENT: Final = re.compile(r"/\.(?=\.?(?:[/?]|$))")
+
+MAX_RESPONSE_BYTES: Final = 256 * 1024 * 1024
 _MAX_ERROR_BYTES: Final = 1024 * 1024
+_BLOCK_BYTES: Final = 256 * 1024
+
+_DOT_SEGMENT: Final = re.compile(r"/\.(?=\.?(?:[/?]|$))")
+"""The slash and the first dot of a path segment that is ``.`` or ``..``."""
 
 _log = logging.getLogger(__name__)
 
@@ -57,9 +60,9 @@ class RequestLimits:
 
 
 DEFAULT_LIMITS: Final = RequestLimits(connections=4, rate=50.0)
-"""For a server in production use. kubectl allows 50 requests per second, with bursts of 300."""
+"""For an API server in production use. kubectl allows 50 requests per second, with bursts of 300."""
 BULK_LIMITS: Final = RequestLimits(connections=8, rate=5000.0)
-"""For an idle server, such as a new cluster's, which throttles with 429 if necessary."""
+"""For an idle API server, such as a new cluster's, which throttles with 429 if necessary."""
 FAIL_FAST_LIMITS: Final = RequestLimits(connections=8, rate=100.0, connect_seconds=1.0, read_seconds=3.0, attempts=1)
 """For callers that must detect an outage quickly and do their own retries."""
 
@@ -101,23 +104,33 @@ class StreamRefused(Exception):
 
 
 class TokenBucket:
-    """A thread-safe rate limiter."""
+    """A thread-safe rate limiter.
+
+    The bucket gains ``rate`` tokens per second, and each request takes one. The balance may become negative: the
+    request then waits until its token has been earned, so that waiting threads take turns.
+    """
 
     def __init__(self, rate: float, clock: Clock, pause: Callable[[float], None]) -> None:
         self._rate = rate
+        self._capacity = 2 * rate
         self._clock = clock
         self._pause = pause
+
         self._lock = threading.Lock()
-        self._tokens = 2 * rate
+        self._tokens = self._capacity
         self._updated_at = clock.monotonic()
 
     def wait(self) -> None:
         """Block until the next request may be sent."""
         with self._lock:
             now = self._clock.monotonic()
-            self._tokens = min(2 * self._rate, self._tokens + (now - self._updated_at) * self._rate) - 1
+            earned = (now - self._updated_at) * self._rate
+            self._tokens = min(self._capacity, self._tokens + earned)
             self._updated_at = now
+
+            self._tokens -= 1
             delay = -self._tokens / self._rate
+
         if delay > 0:
             self._pause(delay)
 
@@ -136,7 +149,15 @@ def request_backoff(attempts: int) -> retries.Backoff:
     return retries.Backoff(attempts=attempts, first_pause=_FIRST_RETRY_SECONDS, longest_pause=MAX_RETRY_SECONDS)
 
 
+class _Reply(NamedTuple):
+    response: KubeResponse
+    retry_after: str
+    """The ``Retry-After`` header, or an empty string."""
+
+
 class _TransientResponse(DrkitError):
+    """Carries a response through ``retry``, which repeats only calls that raise."""
+
     def __init__(self, response: KubeResponse, retry_after: str) -> None:
         super().__init__(f"the API has answered with status {response.status}", transient=True)
         self.response = response
@@ -167,20 +188,23 @@ class HttpTransport:
         self._credentials = CredentialProvider(access, clock)
         self._rate_limiter = TokenBucket(limits.rate, clock, pause)
         self._pause = pause
+
         self._lock = threading.Lock()
-        self._client: Any = None
+        self._client: Any = None  # the official ApiClient, created on first use
 
     def connection(self) -> ApiEndpoint:
         """Return the address and credentials for opening a streaming connection."""
-        url = self._url
-        secure = url.scheme == "https"
+        host = self._url.hostname or ""
+        uses_tls = self._url.scheme == "https"
+        default_port = 443 if uses_tls else 80
+
         return ApiEndpoint(
-            url.hostname or "",
-            url.port or (443 if secure else 80),
-            url.path,
-            self._credentials.ssl_context() if secure else None,
-            self._access.server_name or url.hostname or "",
-            self._credentials.headers(),
+            host=host,
+            port=self._url.port or default_port,
+            prefix=self._url.path,
+            context=self._credentials.ssl_context() if uses_tls else None,
+            server_name=self._access.server_name or host,
+            headers=self._credentials.headers(),
         )
 
     def close(self) -> None:
@@ -203,6 +227,7 @@ class HttpTransport:
         """Send a request, retrying transient errors unless ``retry`` is false.
 
         The request must be safe to repeat: GET, DELETE, an idempotent PATCH, or a POST that fails the second time.
+        An error status is returned, not raised. After a 401, the credentials are renewed once if that is possible.
 
         Raises:
             KubeUnreachable: no complete response arrived.
@@ -218,9 +243,10 @@ class HttpTransport:
                 raise self._unreachable_error(error) from error
 
             if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.renewable and not renewed:
+                _log.info("renewing the credentials: the API server has rejected them")
                 renewed = True
                 self._credentials.invalidate()
-                self.close()
+                self.close()  # the pooled connections still use the old client certificate
                 return attempt()
 
             failed_read = method == "GET" and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -249,48 +275,56 @@ class HttpTransport:
                     raise StreamRefused(KubeResponse(response.status, response.read(_MAX_ERROR_BYTES)))
             except (HTTPError, OSError) as error:
                 raise self._unreachable_error(error) from error
+
             if response.connection is not None and response.connection.sock is not None:
                 response.connection.sock.settimeout(None)
             yield response
 
     def _send(
         self, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None, max_bytes: int
-    ) -> tuple[KubeResponse, str]:
+    ) -> _Reply:
+        """Send a request once, and read the complete response."""
         self._rate_limiter.wait()
         watchdog.raise_if_canceled()
         if process.is_stopping():
             raise KeyboardInterrupt
-        with self._lock:
-            client = self._client = self._client or self._create_client()
-        with self._call(client, method, path, headers, body) as response:
+
+        with self._call(self._shared_client(), method, path, headers, body) as response:
             content = _read_body(response, max_bytes)
+
         watchdog.note_progress()
-        return KubeResponse(response.status, content), response.headers.get("Retry-After", "")
+        return _Reply(KubeResponse(response.status, content), response.headers.get("Retry-After", ""))
 
     @contextmanager
     def _call(
         self, client: Any, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None
     ) -> Iterator[HTTPResponse]:
+        """Yield a response whose body is still unread. Afterwards, release its connection and log the request."""
+        # The client would resolve an object named ".." to its namespace.
+        url = self._access.server + _DOT_SEGMENT.sub("/%2E", path)
+        timeouts = (self._limits.connect_seconds, self._limits.read_seconds)
+
         started = time.monotonic()
         response = None
         try:
-            response = client.call_api(
-                method,
-                # The client would resolve an object named ".." to its namespace.
-                self._access.server + _DOT_SEGMENT.sub("/%2E", path),
-                {"User-Agent": f"drkit/{__version__}", **self._credentials.headers(), **headers},
-                body,
-                _request_timeout=(self._limits.connect_seconds, self._limits.read_seconds),
-            ).response
+            all_headers = {"User-Agent": f"drkit/{__version__}", **self._credentials.headers(), **headers}
+            response = client.call_api(method, url, all_headers, body, _request_timeout=timeouts).response
             yield response
-        except official_client().client.ApiException as error:  # its wrapper for TLS errors
+        except official_client().client.ApiException as error:  # the client wraps TLS errors in this class
             raise SSLError(error.__context__) from error
         finally:
             if response is not None:
                 response.close()  # drops the connection only if the body was not read to its end
                 response.release_conn()
+
             outcome = "no response" if response is None else response.status
             _log.info("%s %s%s: %s in %.3f s", method, self._access.server, path, outcome, time.monotonic() - started)
+
+    def _shared_client(self) -> Any:
+        with self._lock:
+            if self._client is None:
+                self._client = self._create_client()
+            return self._client
 
     def _create_client(self) -> Any:
         kubernetes = official_client()
@@ -303,50 +337,69 @@ class HttpTransport:
             proxy="",  # ignore HTTPS_PROXY, as exec streams and tunnels do
         )
         client = kubernetes.client.ApiClient(configuration)
+
         # The configuration accepts a private key only as a file, and has no hard limit on connections.
+        # So both are set on urllib3's pool directly.
         context = self._credentials.ssl_context() if self._url.scheme == "https" else None
         client.rest_client.pool_manager.connection_pool_kw.update(ssl_context=context, block=True)
         return client
 
     def _unreachable_error(self, error: Exception) -> KubeUnreachable:
-        message = str(error.args[0]) if error.args and not isinstance(error, OSError) else str(error)
-        reason = message.partition("\n")[0] or type(error).__name__
+        reason = _failure_reason(error)
+
         if isinstance(error, SSLError):
             hint = "check certificate-authority in cluster.kubeconfig and the names in the server's certificate"
         elif isinstance(error, NewConnectionError):
             hint = "check that k3s is running and that the address in cluster.kubeconfig is reachable from here"
         else:
             hint = "try again, and check the API server's log: journalctl -u k3s"
-        is_final = find_certificate_error(error) is not None or "_ALERT_" in reason  # one side rejects the other
+
+        # A retry cannot help if drkit rejects the certificate, or if the API server rejects drkit with a TLS alert.
+        is_final = find_certificate_error(error) is not None or "_ALERT_" in reason
         return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint, final=is_final)
+
+
+def _failure_reason(error: Exception) -> str:
+    """Return one line about an error of urllib3 or of a socket."""
+    if error.args and not isinstance(error, OSError):  # the first argument of an OSError is only its number
+        message = str(error.args[0])
+    else:
+        message = str(error)
+
+    first_line, _, _ = message.partition("\n")
+    return first_line or type(error).__name__
 
 
 def _read_body(response: HTTPResponse, max_bytes: int) -> bytes:
     """Read the body. The limit applies after decompression, to stop compression bombs."""
     blocks: list[bytes] = []
     size = 0
-    for block in response.stream(_BLOCK, decode_content=True):
+    for block in response.stream(_BLOCK_BYTES, decode_content=True):
         size += len(block)
         if size > max_bytes:
             raise ResponseTooLarge
         blocks.append(block)
+
     return b"".join(blocks)
 
 
 def open_socket(endpoint: ApiEndpoint, timeout: float) -> socket.socket:
-    """Open a TCP connection with keepalive, and with TLS if the endpoint uses it.
+    """Open a TCP connection with keepalive, and with TLS if the endpoint uses it. The open socket has no timeout.
 
     Raises:
         OSError: the connection failed or took more than ``timeout`` seconds.
     """
-    plain = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
+    sock = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
+
     try:
         for option in keepalive_options():
-            plain.setsockopt(*option)
-        sock = endpoint.context.wrap_socket(plain, server_hostname=endpoint.server_name) if endpoint.context else plain
+            sock.setsockopt(*option)
+        if endpoint.context is not None:
+            sock = endpoint.context.wrap_socket(sock, server_hostname=endpoint.server_name)
     except BaseException:
-        plain.close()
+        sock.close()
         raise
+
     sock.settimeout(None)
     return sock
 
