@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -22,10 +23,14 @@ CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
 """How long to wait for a primary. A failover with default settings takes about a minute."""
 _POLL_SECONDS = 1.0
-_QUANTITY = re.compile(r"(\d{1,18}(?:\.\d{0,9})?)(|[kMGTPE]|[KMGTPE]i)")
-_UNITS = "KMGTPE"
+
+_QUANTITY = re.compile(r"(?P<number>\d{1,18}(?:\.\d{0,9})?)(?P<unit>|[kMGTPE]|[KMGTPE]i)")
+"""A size in Kubernetes' notation, such as ``4096``, ``500M`` or ``1.5Gi``."""
+_UNIT_POWERS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4, "P": 5, "E": 6}
 
 Role = Literal["primary", "replica"]
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -44,17 +49,22 @@ def list_clusters(kube: KubeApi) -> list[Ref]:
 
 
 def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance:
-    """Return the instance to back up, waiting through a failover or an API server restart.
+    """Return a ready instance in the preferred role, or else the primary.
+
+    This waits for up to ``WAIT_SECONDS``, through a failover or a restart of the API server.
 
     Raises:
-        SourceFailed: the cluster does not exist, or had no primary within ``WAIT_SECONDS``.
+        SourceFailed: the cluster does not exist, or still has no primary.
+        KubeUnreachable: the API server still does not respond.
     """
 
     def choose() -> PostgresInstance | SourceFailed:
+        """Return the instance, or the error to raise if this attempt is the last."""
         try:
             choice = _current_instance(kube, cluster, preferred)
         except KubeUnreachable as error:
             return error
+
         if isinstance(choice, PostgresInstance):
             return choice
         return SourceFailed(
@@ -63,15 +73,21 @@ def wait_for_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresI
         )
 
     result = poll(
-        choose, until=lambda choice: isinstance(choice, PostgresInstance), seconds=WAIT_SECONDS, interval=_POLL_SECONDS
+        choose,
+        until=lambda choice: isinstance(choice, PostgresInstance),
+        seconds=WAIT_SECONDS,
+        interval=_POLL_SECONDS,
     )
     if isinstance(result, SourceFailed):
         raise result
+
+    if result.role != preferred:
+        _log.info("using the primary %s of %s: no replica is ready", result.pod, cluster)
     return result
 
 
 def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
-    """Return the primary, or the reason why there is none.
+    """Return the ready primary without waiting, or the reason why there is none, such as ``it has no primary yet``.
 
     Raises:
         SourceFailed: the cluster does not exist.
@@ -80,31 +96,68 @@ def current_primary(kube: KubeApi, cluster: Ref) -> PostgresInstance | str:
 
 
 def is_still_ready(kube: KubeApi, expected: PostgresInstance) -> bool:
-    """Return whether the instance is still ready and has kept its role."""
-    return expected in ready_instances(expected.cluster, *_get_cluster_and_pods(kube, expected.cluster))
+    """Return whether the instance is still ready, has kept its role, and has not restarted.
+
+    Raises:
+        SourceFailed: the cluster does not exist.
+    """
+    view, pods = _get_cluster_and_pods(kube, expected.cluster)
+    return expected in ready_instances(expected.cluster, view, pods)
 
 
 def is_still_running(kube: KubeApi, expected: PostgresInstance) -> bool:
-    """Return whether the instance still runs in its role, even if it is too busy for its readiness probe."""
-    return expected in _instances(
-        expected.cluster, *_get_cluster_and_pods(kube, expected.cluster), include_unready=True
-    )
+    """Return whether the instance still runs in its role, even if it is too busy for its readiness probe.
+
+    Raises:
+        SourceFailed: the cluster does not exist.
+    """
+    view, pods = _get_cluster_and_pods(kube, expected.cluster)
+    return expected in _instances(expected.cluster, view, pods, include_unready=True)
 
 
 def _current_instance(kube: KubeApi, cluster: Ref, preferred: Role) -> PostgresInstance | str:
-    return choose_instance(cluster, *_get_cluster_and_pods(kube, cluster), preferred)
+    view, pods = _get_cluster_and_pods(kube, cluster)
+    return choose_instance(cluster, view, pods, preferred)
 
 
 def _get_cluster_and_pods(kube: KubeApi, cluster: Ref) -> tuple[PostgresView, list[PodView]]:
     namespace = quote(cluster.namespace, safe="")
-    obj = get_if_exists(kube, f"{ROOT}/namespaces/{namespace}/clusters/{quote(cluster.name, safe='')}")
+    name = quote(cluster.name, safe="")
+
+    obj = get_if_exists(kube, f"{ROOT}/namespaces/{namespace}/clusters/{name}")
     if obj is None:
         raise SourceFailed(
             f"CloudNativePG cluster {cluster} not found", "fix `databases` in the configuration, or create the cluster"
         )
+
     query = urlencode({"labelSelector": f"{CLUSTER_LABEL}={cluster.name}"})
     pods: list[Object] = kube.get(f"/api/v1/namespaces/{namespace}/pods?{query}")["items"] or []
     return PostgresView.of(obj), [PodView.of(pod) for pod in pods]
+
+
+def choose_instance(
+    cluster: Ref, view: PostgresView, pods: Iterable[PodView], preferred: Role
+) -> PostgresInstance | str:
+    """Return a ready instance in the preferred role, else the primary, else the reason why there is none.
+
+    While the primary is changing, not even a replica is chosen.
+    """
+    primary = view.current_primary
+    target = view.target_primary
+    if not primary:
+        return "it has no primary yet"
+    if target == "pending":  # the operator's marker, not a pod
+        return f"its primary {primary} has failed, and no replica is chosen yet"
+    if target != primary:
+        return f"its primary is changing from {primary} to {target}"
+
+    ready = ready_instances(cluster, view, pods)
+    for role in (preferred, "primary"):
+        for instance in ready:
+            if instance.role == role:
+                return instance
+
+    return f"its primary {primary} is not ready"
 
 
 def ready_instances(cluster: Ref, view: PostgresView, pods: Iterable[PodView]) -> list[PostgresInstance]:
@@ -115,46 +168,43 @@ def ready_instances(cluster: Ref, view: PostgresView, pods: Iterable[PodView]) -
 def _instances(
     cluster: Ref, view: PostgresView, pods: Iterable[PodView], *, include_unready: bool
 ) -> list[PostgresInstance]:
-    return [
-        PostgresInstance(cluster, pod.name, "primary" if pod.name == view.current_primary else "replica", container)
-        for pod in sorted(pods, key=lambda pod: pod.name)
-        if pod.name in view.instance_names
-        and (pod.name != view.current_primary or view.primary)
-        and (container := _container_id(pod, include_unready=include_unready))
-    ]
+    instances = []
+    for pod in sorted(pods, key=lambda pod: pod.name):
+        if pod.name not in view.instance_names:
+            continue
 
+        role: Role = "primary" if pod.name == view.current_primary else "replica"
+        is_being_replaced = role == "primary" and not view.primary
+        if is_being_replaced:
+            continue
 
-def choose_instance(
-    cluster: Ref, view: PostgresView, pods: Iterable[PodView], preferred: Role
-) -> PostgresInstance | str:
-    """Return an instance in the preferred role, else the primary, else the reason why there is none."""
-    primary = view.current_primary
-    target = view.target_primary
-    if not primary:
-        return "it has no primary yet"
-    if target == "pending":  # the operator's marker, not a pod
-        return f"its primary {primary} has failed, and no replica is chosen yet"
-    if target != primary:
-        return f"its primary is changing from {primary} to {target}"
-    ready = ready_instances(cluster, view, pods)
-    candidates = [instance for role in (preferred, "primary") for instance in ready if instance.role == role]
-    return candidates[0] if candidates else f"its primary {primary} is not ready"
+        container_id = _container_id(pod, include_unready=include_unready)
+        if container_id:
+            instances.append(PostgresInstance(cluster, pod.name, role, container_id))
+
+    return instances
 
 
 def _container_id(pod: PodView, *, include_unready: bool) -> str:
     """Return the id of the PostgreSQL container, or an empty string if the container is unusable."""
-    server = next((container for container in pod.containers if container.name == CONTAINER), None)
-    if server is None or pod.terminating:
+    postgres = next((container for container in pod.containers if container.name == CONTAINER), None)
+    if postgres is None or pod.terminating:
         return ""
-    return server.id if server.ready or (include_unready and server.running is not None) else ""
+
+    is_usable = postgres.ready or (include_unready and postgres.running is not None)
+    return postgres.id if is_usable else ""
 
 
 def volume_bytes(cluster: Object, section: str = "storage") -> int | None:
     """Return the requested size of a Cluster's ``storage`` or ``walStorage``, or None if it is unknown."""
     storage = fields.mapping(cluster, "spec", section)
     requested = storage.get("size") or fields.at(storage, "pvcTemplate", "resources", "requests", "storage")
+
     quantity = _QUANTITY.fullmatch(str(requested or ""))
     if quantity is None:
         return None
-    power = _UNITS.find(quantity[2][:1].upper()) + 1 if quantity[2] else 0
-    return int(Decimal(quantity[1]) * (1024 if quantity[2].endswith("i") else 1000) ** power)
+
+    unit = quantity["unit"]
+    base = 1024 if unit.endswith("i") else 1000
+    power = _UNIT_POWERS[unit.removesuffix("i")]
+    return int(Decimal(quantity["number"]) * base**power)

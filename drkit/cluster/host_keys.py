@@ -20,8 +20,13 @@ if TYPE_CHECKING:
 SSH_PORT = 22
 _SCAN_SECONDS = 15
 _KEY_LINE_FIELDS = 3
+"""A line of known_hosts starts with the host, the key type and the key. A comment may follow."""
 _KEY_TYPES = "ed25519,ecdsa,rsa"
-"""Each takes a connection without a login, which sshd counts against the client (sshd_config, PerSourcePenalties)."""
+"""Scanning takes one connection without a login for each type.
+
+sshd counts such connections against the client (sshd_config, PerSourcePenalties).
+"""
+_SYSTEM_KNOWN_HOSTS = Path("/etc/ssh/ssh_known_hosts")
 
 
 @dataclass(frozen=True)
@@ -45,17 +50,47 @@ class HostKey:
 
 
 def parse_host_keys(text: str) -> tuple[HostKey, ...]:
-    """Parse ``ssh-keyscan`` or ``ssh-keygen -F`` output, skipping comments and malformed lines."""
+    """Parse the output of ``ssh-keyscan`` or ``ssh-keygen -F``.
+
+    Comments, malformed lines, and lines with a marker such as ``@revoked`` are skipped.
+    """
     keys = []
     for line in text.splitlines():
-        fields = line.split()
-        if len(fields) >= _KEY_LINE_FIELDS and not line.startswith(("#", "@")):
-            try:
-                base64.b64decode(fields[2], validate=True)
-            except ValueError:
-                continue
-            keys.append(HostKey(*fields[:3]))
+        fields = _key_fields(line)
+        if len(fields) < _KEY_LINE_FIELDS or line.startswith(("#", "@")):
+            continue
+
+        host, kind, key = fields
+        try:
+            base64.b64decode(key, validate=True)
+        except ValueError:
+            continue
+        keys.append(HostKey(host, kind, key))
+
     return tuple(keys)
+
+
+def _key_fields(line: str) -> list[str]:
+    return line.split()[:_KEY_LINE_FIELDS]
+
+
+def scan_host_keys(url: str) -> tuple[HostKey, ...]:
+    """Return the keys that the host of an ``ssh://`` URL offers, or no keys if it is unreachable."""
+    host, port = _host_and_port(url)
+    argv = ["ssh-keyscan", "-t", _KEY_TYPES, "-T", "10", "-p", str(port), host]
+
+    try:
+        result = process.run(argv, deadline=_SCAN_SECONDS)
+    except (OSError, process.DeadlineExceeded):
+        return ()
+
+    return parse_host_keys(result.stdout.decode(errors="replace"))
+
+
+def known_host_keys(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
+    """Return the keys for the host of an ``ssh://`` URL in the vault's known_hosts, which defaults to the user's."""
+    host, port = _host_and_port(url)
+    return parse_host_keys(_find_host(host, port, _vault_known_hosts(ssh)))
 
 
 def _host_and_port(url: str) -> tuple[str, int]:
@@ -63,58 +98,70 @@ def _host_and_port(url: str) -> tuple[str, int]:
     return parts.hostname or "", parts.port or SSH_PORT
 
 
-def scan_host_keys(url: str) -> tuple[HostKey, ...]:
-    """Return the keys that the host offers; none if it is unreachable."""
-    host, port = _host_and_port(url)
-    argv = ["ssh-keyscan", "-t", _KEY_TYPES, "-T", "10", "-p", str(port), host]
-    try:
-        result = process.run(argv, deadline=_SCAN_SECONDS)
-    except (OSError, process.DeadlineExceeded):
-        return ()
-    return parse_host_keys(result.stdout.decode(errors="replace"))
-
-
-def known_host_keys(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
-    """Return the host's keys in known_hosts."""
-    return parse_host_keys(_find_host(*_host_and_port(url), _known_hosts(ssh)))
-
-
 def trusted_host_keys(host: str, port: int, file: Path | None) -> tuple[HostKey, ...]:
     """Return the keys that OpenSSH would accept for a host, by default from the user's and the system's known_hosts."""
     text = _known_lines(host, port, file)
-    revoked = {word for line in text.splitlines() if line.lstrip().startswith("@revoked") for word in line.split()}
-    return tuple(key for key in parse_host_keys(text) if key.key not in revoked)
+
+    revoked_words: set[str] = set()
+    for line in text.splitlines():
+        if line.lstrip().startswith("@revoked"):
+            revoked_words.update(line.split())
+
+    return tuple(key for key in parse_host_keys(text) if key.key not in revoked_words)
 
 
 def has_host_authority(host: str, port: int, file: Path | None) -> bool:
     """Return whether known_hosts has a ``@cert-authority`` line for the host."""
-    return any(line.lstrip().startswith("@cert-authority") for line in _known_lines(host, port, file).splitlines())
+    lines = _known_lines(host, port, file).splitlines()
+    return any(line.lstrip().startswith("@cert-authority") for line in lines)
 
 
 def write_known_hosts(
     file: Path, keys: Mapping[str, Sequence[str]], port: int, *, others: Iterable[Path | None]
 ) -> None:
-    """Write a file that trusts exactly ``keys`` for their hosts, and for other hosts what the files ``others`` trust.
+    """Write a known_hosts file that trusts exactly ``keys`` for their hosts.
 
-    None stands for the user's own known_hosts.
+    Args:
+        keys: the public keys by host, such as ``{"10.0.0.2": ["ssh-ed25519 AAAA…"]}``.
+        others: known_hosts files whose lines for all other hosts are included. None stands for the user's own file.
+            A missing file is ignored.
     """
     lines: list[str] = []
-    for other in filter(Path.exists, (path or Path.home() / ".ssh/known_hosts" for path in others)):
-        found = (line.split() for host in keys for line in _find_host(host, port, other).splitlines())
-        stale = [words[:3] for words in found if "@revoked" not in words]
-        lines += [line for line in other.read_text("utf-8", "replace").splitlines() if line.split()[:3] not in stale]
+    for other in others:
+        path = other or _user_known_hosts()
+        if path.exists():
+            lines += _lines_without_hosts(path, keys.keys(), port)
+
     for host, trusted in keys.items():
         lines += [f"{known_hosts_name(host, port)} {key}" for key in trusted]
-    state.write_durably(file, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
+
+    unique_lines = dict.fromkeys(lines)
+    state.write_durably(file, "".join(f"{line}\n" for line in unique_lines))
+
+
+def _lines_without_hosts(file: Path, hosts: Iterable[str], port: int) -> list[str]:
+    """Return the lines of a known_hosts file, except those that trust one of these hosts. Revocations are kept."""
+    stale = []
+    for host in hosts:
+        host_lines = _find_host(host, port, file).splitlines()
+        stale += [_key_fields(line) for line in host_lines if "@revoked" not in line.split()]
+
+    lines = file.read_text(encoding="utf-8", errors="replace").splitlines()
+    return [line for line in lines if _key_fields(line) not in stale]
 
 
 def known_hosts_name(host: str, port: int) -> str:
-    """Return the first field of a host's line in known_hosts."""
+    """Return the first field of a host's line in known_hosts, such as ``example.com`` or ``[example.com]:23``."""
     return host if port == SSH_PORT else f"[{host}]:{port}"
 
 
 def _known_lines(host: str, port: int, file: Path | None) -> str:
-    files = [file.expanduser()] if file else [Path.home() / ".ssh/known_hosts", Path("/etc/ssh/ssh_known_hosts")]
+    """Return the host's lines in known_hosts. If there is no key for this port, those for port 22 count too."""
+    if file is None:
+        files = [_user_known_hosts(), _SYSTEM_KNOWN_HOSTS]
+    else:
+        files = [file.expanduser()]
+
     text = "".join(_find_host(host, port, path) for path in files)
     if not parse_host_keys(text) and port != SSH_PORT:
         text += "".join(_find_host(host, SSH_PORT, path) for path in files)
@@ -125,31 +172,41 @@ def _find_host(host: str, port: int, file: Path) -> str:
     """Return the host's lines in a known_hosts file. Unlike paramiko, ssh-keygen understands patterns and markers."""
     if not file.exists():
         return ""
+
     name = known_hosts_name(host, port)
     result = process.run(["ssh-keygen", "-F", name.lower(), "-f", str(file)], deadline=_SCAN_SECONDS)
     return result.stdout.decode(errors="replace")
 
 
-def _known_hosts(ssh: VaultSsh) -> Path:
-    return ssh.known_hosts or Path.home() / ".ssh/known_hosts"
+def _vault_known_hosts(ssh: VaultSsh) -> Path:
+    return ssh.known_hosts or _user_known_hosts()
+
+
+def _user_known_hosts() -> Path:
+    return Path.home() / ".ssh/known_hosts"
 
 
 def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
-    """Return the error for an unknown or changed key, with fingerprints and the command to accept it."""
-    scanned = scan_host_keys(url)
+    """Return the error for an unknown or changed key, with fingerprints and the command to accept it.
+
+    This connects to the host, to scan its keys.
+    """
+    offered = scan_host_keys(url)
     recorded = known_host_keys(url, ssh)
-    lines = [f"  offered now: {key.fingerprint} ({key.kind})" for key in scanned]
-    lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
+
     problem = "has changed" if recorded else "is unknown"
-    new = next((key for key in scanned if key.kind == "ssh-ed25519"), scanned[0] if scanned else None)
+    lines = [f"vault {vault} ({url}): the host key {problem} ({_vault_known_hosts(ssh)})"]
+    lines += [f"  offered now: {key.fingerprint} ({key.kind})" for key in offered]
+    lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
+
     hint = "compare the fingerprint with the one that the provider shows"
     if recorded:
         hint += "; a changed key can be an attack"
-    if new is not None:
-        hint += f"; if it is right: drkit check --trust-host-key {new.fingerprint}"
-    return HostKeyError(
-        "\n".join([f"vault {vault} ({url}): the host key {problem} ({_known_hosts(ssh)})", *lines]), hint
-    )
+    if offered:
+        preferred = next((key for key in offered if key.kind == "ssh-ed25519"), offered[0])
+        hint += f"; if it is right: drkit check --trust-host-key {preferred.fingerprint}"
+
+    return HostKeyError("\n".join(lines), hint)
 
 
 def accept_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
@@ -160,27 +217,30 @@ def accept_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
         HostKeyError: no offered key has this fingerprint; nothing was changed.
         ConfigurationError: known_hosts cannot be written.
     """
-    scanned = scan_host_keys(url)
-    if not scanned:
+    offered = scan_host_keys(url)
+    if not offered:
         raise VaultUnreachable(f"{url}: the host offers no key", "check address, port and network")
-    key = next((key for key in scanned if key.fingerprint == fingerprint), None)
-    if key is None:
-        listed = ", ".join(f"{key.fingerprint} ({key.kind})" for key in scanned)
-        raise HostKeyError(f"{url} does not offer {fingerprint} but {listed}", "nothing was changed")
-    file = _known_hosts(ssh)
+
+    accepted = next((key for key in offered if key.fingerprint == fingerprint), None)
+    if accepted is None:
+        fingerprints = ", ".join(f"{key.fingerprint} ({key.kind})" for key in offered)
+        raise HostKeyError(f"{url} does not offer {fingerprint} but {fingerprints}", "nothing was changed")
+
+    file = _vault_known_hosts(ssh)
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         if file.exists():
-            process.run(["ssh-keygen", "-R", key.host, "-f", str(file)], deadline=_SCAN_SECONDS)
-        with file.open("a", encoding="utf-8") as lines:
-            lines.write(key.line + "\n")
+            process.run(["ssh-keygen", "-R", accepted.host, "-f", str(file)], deadline=_SCAN_SECONDS)
+        with file.open("a", encoding="utf-8") as stream:
+            stream.write(accepted.line + "\n")
     except OSError as error:
         raise ConfigurationError(f"{file}: cannot be written: {error.strerror}") from error
-    return key
+
+    return accepted
 
 
 def trust_options(ssh: VaultSsh) -> list[str]:
-    """Return the ``ssh_config`` options that restrict OpenSSH to the configured known_hosts file and key."""
+    """Return the values for ``ssh -o`` that restrict OpenSSH to the configured known_hosts file and key."""
     options = []
     if ssh.known_hosts is not None:
         options += [f"UserKnownHostsFile={_quote_path(ssh.known_hosts)}", "GlobalKnownHostsFile=none"]

@@ -8,36 +8,72 @@ from drkit.config.image_section import ImagesConfig
 
 _DEFAULT_REGISTRY = "docker.io"
 _PUBLIC_REGISTRIES = (
-    *(_DEFAULT_REGISTRY, "registry-1.docker.io", "ghcr.io", "quay.io", "gcr.io", "*.gcr.io", "*.pkg.dev"),
-    *("registry.k8s.io", "public.ecr.aws", "mcr.microsoft.com", "registry.gitlab.com", "codeberg.org", "lscr.io"),
-    *("nvcr.io", "cgr.dev", "docker.elastic.co", "registry.suse.com", "registry.rancher.com", "xpkg.upbound.io"),
-    *("registry.access.redhat.com", "cr.fluentbit.io", "reg.kyverno.io", "oci.external-secrets.io"),
+    _DEFAULT_REGISTRY,
+    "registry-1.docker.io",
+    "ghcr.io",
+    "quay.io",
+    "gcr.io",
+    "*.gcr.io",
+    "*.pkg.dev",
+    "registry.k8s.io",
+    "public.ecr.aws",
+    "mcr.microsoft.com",
+    "registry.gitlab.com",
+    "codeberg.org",
+    "lscr.io",
+    "nvcr.io",
+    "cgr.dev",
+    "docker.elastic.co",
+    "registry.suse.com",
+    "registry.rancher.com",
+    "xpkg.upbound.io",
+    "registry.access.redhat.com",
+    "cr.fluentbit.io",
+    "reg.kyverno.io",
+    "oci.external-secrets.io",
 )
 
 
 def full_image_name(image: str) -> str:
-    """Return the name under which containerd stores an image: with its registry, and with either a tag or a digest."""
+    """Return the name under which containerd stores an image: with its registry, and with either a tag or a digest.
+
+    For example, ``nginx`` becomes ``docker.io/library/nginx:latest``.
+    """
     name, _, digest = image.partition("@")
-    first, slash, path = name.partition("/")
-    if not slash or not (first == "localhost" or "." in first or ":" in first):
-        first = _DEFAULT_REGISTRY
+
+    registry, slash, path = name.partition("/")
+    looks_like_host = registry == "localhost" or "." in registry or ":" in registry
+    if not slash or not looks_like_host:
+        registry = _DEFAULT_REGISTRY
         path = name
-    if first in {_DEFAULT_REGISTRY, "index.docker.io"}:
-        first = _DEFAULT_REGISTRY
-        path = path if "/" in path else f"library/{path}"
+
+    if registry == "index.docker.io":
+        registry = _DEFAULT_REGISTRY
+    if registry == _DEFAULT_REGISTRY and "/" not in path:
+        path = f"library/{path}"
+
     repository, _, tag = path.partition(":")
-    return f"{first}/{repository}@{digest}" if digest else f"{first}/{repository}:{tag or 'latest'}"
+    if digest:
+        return f"{registry}/{repository}@{digest}"
+    return f"{registry}/{repository}:{tag or 'latest'}"
 
 
 def image_registry(image: str) -> str:
     """Return the host of an image's registry, with its port if it has one."""
-    return full_image_name(image).partition("/")[0]
+    registry, _, _ = full_image_name(image).partition("/")
+    return registry
 
 
 def is_saved_image(config: ImagesConfig, image: str) -> bool:
-    """Return whether the configuration selects an image for backups."""
+    """Return whether the configuration selects an image for backups.
+
+    An image from a well-known public registry is selected only if it matches ``save``, and any other by default.
+    ``skip`` overrides both. The patterns apply to the image's full name.
+    """
     name = full_image_name(image)
     if any(fnmatchcase(name, pattern) for pattern in config.skip):
         return False
-    is_public = any(fnmatchcase(image_registry(name), registry) for registry in _PUBLIC_REGISTRIES)
+
+    registry = image_registry(name)
+    is_public = any(fnmatchcase(registry, pattern) for pattern in _PUBLIC_REGISTRIES)
     return not is_public or any(fnmatchcase(name, pattern) for pattern in config.save)

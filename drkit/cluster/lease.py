@@ -13,6 +13,7 @@ The lease does not fence a holder that cannot reach the API. That holder learns 
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import threading
@@ -36,6 +37,9 @@ _PATH = f"{_COLLECTION_PATH}/{NAME}"
 _OPERATION_ANNOTATION = "drkit/operation"
 _CONCURRENT_CHANGE = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT})
 _MAX_DURATION_SECONDS = 600.0
+"""The longest wait for a silent holder, whatever duration it has recorded."""
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -43,8 +47,10 @@ class LeaseTiming:
     """Lease duration and intervals, in seconds."""
 
     duration: int = 60
+    """How long the holder may be silent before another process takes over."""
     renew_interval: float = 5.0
     poll_interval: float = 1.0
+    """Between two looks at another holder's lease, and after a failed renewal."""
 
 
 DEFAULT_TIMING = LeaseTiming()
@@ -63,85 +69,6 @@ class LeaseHolder:
         return f"{self.operation or 'a drkit'} ({self.holder}) since {self.since}, last renewed {self.renewed}"
 
 
-def read_holder(api: KubeApi) -> LeaseHolder | None:
-    """Return the recorded holder, which may be a dead process, or None if the lease is free.
-
-    Raises:
-        KubeUnreachable: the API does not respond.
-        KubeRefused: access to the lease is denied.
-    """
-    lease = get_if_exists(api, _PATH)
-    return None if lease is None else _parse_holder(lease)
-
-
-class HeldLease:
-    """An acquired lease that is renewed in the background. Thread-safe.
-
-    Attributes:
-        lost: how the lease was lost; empty while it is held.
-    """
-
-    def __init__(self, api: KubeApi, identity: str, version: str, clock: Clock, timing: LeaseTiming) -> None:
-        self.identity = identity
-        self.lost = ""
-        self._api = api
-        self._version = version
-        self._clock = clock
-        self._timing = timing
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._renew_loop, name="renew the lease", daemon=True)
-        self._thread.start()
-
-    def reconnect(self, api: KubeApi) -> None:
-        """Renew the lease through a new connection to the same cluster, detecting any takeover."""
-        self._api = api
-        with suppress(DrkitError):
-            self._update({"renewTime": _micro_time(self._clock)})
-
-    def release(self) -> None:
-        """Release the lease. If the API is unreachable, leave it to expire."""
-        self._stopped.set()
-        self._thread.join()
-        with suppress(DrkitError), process.cleaning_up():
-            if not self.lost:
-                self._update({"holderIdentity": "", "renewTime": _micro_time(self._clock)})
-
-    def _renew_loop(self) -> None:
-        wait = self._timing.renew_interval
-        while not self.lost and not self._stopped.wait(wait):
-            try:
-                self._update({"renewTime": _micro_time(self._clock)})
-                wait = self._timing.renew_interval
-            except DrkitError:  # a drill may have taken the API down
-                wait = min(self._timing.poll_interval, self._timing.renew_interval)
-            except KeyboardInterrupt:
-                return  # drkit is shutting down
-
-    def _update(self, spec: dict[str, Any]) -> None:
-        while not self.lost:
-            version = self._version
-            try:
-                self._version = _version(_patch(self._api, version, spec))
-            except KubeRefused as error:
-                if error.status not in _CONCURRENT_CHANGE:
-                    raise
-                self._refresh()
-                if self._version == version:  # lost, or a retry would fail in the same way
-                    raise
-            else:
-                return
-
-    def _refresh(self) -> None:
-        lease = get_if_exists(self._api, _PATH)
-        current = None if lease is None else _parse_holder(lease)
-        if lease is None:
-            self.lost = "it was deleted"
-        elif current is None or current.holder != self.identity:
-            self.lost = f"it was taken over by {current}" if current else "it was released by another client"
-        else:
-            self._version = _version(lease)
-
-
 @contextmanager
 def acquire_lease(
     api: KubeApi,
@@ -153,6 +80,8 @@ def acquire_lease(
     timing: LeaseTiming = DEFAULT_TIMING,
 ) -> Iterator[HeldLease]:
     """Hold the cluster's lease for the duration of the context.
+
+    If another holder is recorded, this waits until the lease is renewed, is released or expires.
 
     Args:
         api: a client with short timeouts.
@@ -166,12 +95,106 @@ def acquire_lease(
     """
     clock = clock or SystemClock()
     identity = f"{socket.gethostname()}-{os.getpid()}-{token_hex(4)}"
-    version = _Acquisition(api, identity, operation, on_wait, clock, pause, timing).acquire()
+
+    acquisition = _Acquisition(
+        api=api, identity=identity, operation=operation, on_wait=on_wait, clock=clock, pause=pause, timing=timing
+    )
+    version = acquisition.acquire()
+
     lease = HeldLease(api, identity, version, clock, timing)
     try:
         yield lease
     finally:
         lease.release()
+
+
+def read_holder(api: KubeApi) -> LeaseHolder | None:
+    """Return the recorded holder, which may be a dead process, or None if the lease is free.
+
+    Raises:
+        KubeUnreachable: the API does not respond.
+        KubeRefused: access to the lease is denied.
+    """
+    return _parse_holder(get_if_exists(api, _PATH))
+
+
+class HeldLease:
+    """An acquired lease that is renewed in the background. Thread-safe.
+
+    Attributes:
+        lost: how the lease was lost, such as ``it was deleted``; empty while it is held.
+    """
+
+    def __init__(self, api: KubeApi, identity: str, version: str, clock: Clock, timing: LeaseTiming) -> None:
+        self.identity = identity
+        self.lost = ""
+        self._api = api
+        self._version = version
+        self._clock = clock
+        self._timing = timing
+
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._renew_loop, name="renew the lease", daemon=True)
+        self._thread.start()
+
+    def reconnect(self, api: KubeApi) -> None:
+        """Renew the lease through a new connection to the same cluster. A takeover sets ``lost``, and is not raised."""
+        self._api = api
+        with suppress(DrkitError):
+            self._renew()
+
+    def release(self) -> None:
+        """Release the lease. If the API is unreachable, leave it to expire."""
+        self._stopped.set()
+        self._thread.join()
+
+        with suppress(DrkitError), process.cleaning_up():
+            if not self.lost:
+                self._update({"holderIdentity": "", "renewTime": _micro_time(self._clock)})
+
+    def _renew_loop(self) -> None:
+        interval = self._timing.renew_interval
+        while not self.lost and not self._stopped.wait(interval):
+            try:
+                self._renew()
+                interval = self._timing.renew_interval
+            except DrkitError:  # a drill may have taken the API down
+                interval = min(self._timing.poll_interval, self._timing.renew_interval)
+            except KeyboardInterrupt:
+                return  # drkit is shutting down
+
+    def _renew(self) -> None:
+        self._update({"renewTime": _micro_time(self._clock)})
+
+    def _update(self, spec: dict[str, Any]) -> None:
+        """Patch the lease. After a concurrent change, try again if this process is still the holder."""
+        while not self.lost:
+            sent_version = self._version
+            try:
+                self._version = _resource_version(_patch(self._api, sent_version, spec))
+            except KubeRefused as error:
+                if error.status not in _CONCURRENT_CHANGE:
+                    raise
+
+                self._refresh()
+                if self._version == sent_version:  # the lease is lost, or a retry would fail in the same way
+                    raise
+            else:
+                return
+
+    def _refresh(self) -> None:
+        """Read the lease, and record either how it was lost or its current resourceVersion."""
+        lease = get_if_exists(self._api, _PATH)
+        current = _parse_holder(lease)
+
+        if lease is None:
+            self.lost = "it was deleted"
+        elif current is None:
+            self.lost = "it was released by another client"
+        elif current.holder != self.identity:
+            self.lost = f"it was taken over by {current}"
+        else:
+            self._version = _resource_version(lease)
 
 
 @dataclass
@@ -187,51 +210,70 @@ class _Acquisition:
     def acquire(self) -> str:
         """Acquire the lease and return its resourceVersion."""
         first_seen: LeaseHolder | None = None
-        since = 0.0
+        first_seen_at = 0.0
+
         while True:
             lease = get_if_exists(self.api, _PATH)
-            current = None if lease is None else _parse_holder(lease)
-            if current is not None and current.holder == self.identity:
-                return _version(lease)  # an earlier attempt succeeded, but its response was lost
-            if current is not None and first_seen is None:
-                first_seen = current
-                since = self.clock.monotonic()
-                self.on_wait(f"this cluster is held by {first_seen}: waiting to see whether the lease is renewed")
-            elif current is not None and current != first_seen:
-                raise _busy_error(current)
-            elif current is None or self._has_expired(lease, since):
-                version = self._try_acquire(lease)
-                if version:
-                    return version
-                continue
-            self.pause(self.timing.poll_interval)
+            current = _parse_holder(lease)
 
-    def _has_expired(self, lease: Object | None, since: float) -> bool:
-        duration = fields.number(lease, "spec", "leaseDurationSeconds")
-        seconds = self.timing.duration if duration is None else min(duration, _MAX_DURATION_SECONDS)
-        return self.clock.monotonic() - since > seconds
+            if current is None:
+                is_available = True
+            elif current.holder == self.identity:
+                return _resource_version(lease)  # an earlier attempt succeeded, but its response was lost
+            elif first_seen is None:
+                first_seen = current
+                first_seen_at = self.clock.monotonic()
+                self.on_wait(f"this cluster is held by {first_seen}: waiting to see whether the lease is renewed")
+                is_available = False
+            elif current != first_seen:
+                raise _busy_error(current)  # a renewal or a new holder shows that another process is alive
+            else:
+                is_available = self._has_expired(lease, first_seen_at)
+
+            if not is_available:
+                self.pause(self.timing.poll_interval)
+                continue
+
+            if current is not None:
+                _log.info("taking over the lease from %s: it was not renewed in time", current.holder)
+            if version := self._try_acquire(lease):
+                return version
+
+    def _has_expired(self, lease: Object | None, first_seen_at: float) -> bool:
+        recorded = fields.number(lease, "spec", "leaseDurationSeconds")
+        duration = self.timing.duration if recorded is None else min(recorded, _MAX_DURATION_SECONDS)
+        return self.clock.monotonic() - first_seen_at > duration
 
     def _try_acquire(self, lease: Object | None) -> str:
         """Return the new resourceVersion, or an empty string if another process won."""
+        try:
+            return _resource_version(self._write_holder(lease))
+        except KubeRefused as error:
+            if error.status not in _CONCURRENT_CHANGE:
+                raise
+
+            latest = get_if_exists(self.api, _PATH)
+            if _resource_version(latest) == _resource_version(lease):
+                raise  # the lease is unchanged, so a retry would fail in the same way
+            return ""
+
+    def _write_holder(self, lease: Object | None) -> Object:
+        """Record this process as the holder. The API server refuses if ``lease`` is no longer current."""
         now = _micro_time(self.clock)
-        spec = {
+        metadata: Object = {"annotations": {_OPERATION_ANNOTATION: self.operation}}
+        spec: Object = {
             "holderIdentity": self.identity,
             "leaseDurationSeconds": self.timing.duration,
             "acquireTime": now,
             "renewTime": now,
         }
-        metadata: Object = {"annotations": {_OPERATION_ANNOTATION: self.operation}}
-        try:
-            if lease is None:
-                return _version(
-                    self.api.create(_COLLECTION_PATH, _lease_manifest(metadata, {**spec, "leaseTransitions": 0}))
-                )
-            spec["leaseTransitions"] = fields.integer(lease, "spec", "leaseTransitions") + 1
-            return _version(_patch(self.api, _version(lease), spec, metadata))
-        except KubeRefused as error:
-            if error.status not in _CONCURRENT_CHANGE or _version(get_if_exists(self.api, _PATH)) == _version(lease):
-                raise  # the lease is unchanged, so a retry would fail in the same way
-            return ""
+
+        if lease is None:
+            spec["leaseTransitions"] = 0
+            return self.api.create(_COLLECTION_PATH, _lease_manifest(metadata, spec))
+
+        spec["leaseTransitions"] = fields.integer(lease, "spec", "leaseTransitions") + 1
+        return _patch(self.api, _resource_version(lease), spec, metadata)
 
 
 def _busy_error(holder: LeaseHolder) -> ClusterBusy:
@@ -242,7 +284,9 @@ def _busy_error(holder: LeaseHolder) -> ClusterBusy:
 
 
 def _patch(api: KubeApi, version: str, spec: Object, metadata: Object | None = None) -> Object:
-    return api.patch(_PATH, {"metadata": {**(metadata or {}), "resourceVersion": version}, "spec": spec})
+    """Patch the lease, on the condition that it still has this resourceVersion."""
+    metadata = metadata or {}
+    return api.patch(_PATH, {"metadata": {**metadata, "resourceVersion": version}, "spec": spec})
 
 
 def _lease_manifest(metadata: Object, spec: Object) -> Object:
@@ -254,19 +298,26 @@ def _lease_manifest(metadata: Object, spec: Object) -> Object:
     }
 
 
-def _parse_holder(lease: Object) -> LeaseHolder | None:
+def _parse_holder(lease: Object | None) -> LeaseHolder | None:
+    """Return the holder, or None if the lease is missing or released."""
+    if lease is None:
+        return None
+
     spec = fields.mapping(lease, "spec")
     holder = str(spec.get("holderIdentity") or "")
     if not holder:
         return None
+
     annotations = lease["metadata"].get("annotations") or {}
-    times = (spec.get("acquireTime"), spec.get("renewTime"))
     return LeaseHolder(
-        holder, str(annotations.get(_OPERATION_ANNOTATION, "")), *(str(time or "unknown") for time in times)
+        holder=holder,
+        operation=str(annotations.get(_OPERATION_ANNOTATION, "")),
+        since=str(spec.get("acquireTime") or "unknown"),
+        renewed=str(spec.get("renewTime") or "unknown"),
     )
 
 
-def _version(lease: Object | None) -> str:
+def _resource_version(lease: Object | None) -> str:
     return fields.text(lease, "metadata", "resourceVersion")
 
 
