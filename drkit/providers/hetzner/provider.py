@@ -76,7 +76,7 @@ class HetznerProvider:
             problems = list(self._find_conflicts(desired))
             if problems:
                 raise PreflightFailed(
-                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see clusters in drkit.yaml"
+                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see targets in drkit.yaml"
                 )
             return (*self.warnings(desired), *self._notes(desired))
 
