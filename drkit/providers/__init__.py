@@ -1,1 +1,1 @@
-"""Providers of servers, networks, load balancers and DNS: Hetzner Cloud and existing SSH hosts."""
+"""Providers of machines, networks, load balancers and DNS: Hetzner Cloud, and existing machines over SSH."""

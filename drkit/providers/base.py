@@ -1,6 +1,10 @@
 """The interface through which a restore creates or adopts resources, with its requests and results.
 
-The terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/). Other providers translate or reject them.
+A restore describes all that it needs as ``DesiredResources``, and passes them to a ``Provider``. To *adopt* a resource
+is to use one that exists already, instead of creating it.
+
+The other terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/), which calls a machine a server. Other
+providers translate or reject them.
 """
 
 from __future__ import annotations
@@ -9,177 +13,41 @@ import re
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from hcloud.firewalls import FirewallRule
     from hcloud.networks import NetworkRoute, NetworkSubnet
 
 
+# What was done with a resource.
 CREATED = "created"
 ADOPTED = "adopted"
 REMOVED = "removed"
 REVERTED = "reverted"
 RETAINED = "retained"
+
+# The health of a load balancer's target.
 HEALTHY = "healthy"
 UNHEALTHY = "unhealthy"
 UNKNOWN = "unknown"
-SSH_PORT = 22
 
-
-_RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+# The roles of a machine: k3s server, k3s agent, or member of an external etcd.
 SERVER = "server"
 AGENT = "agent"
 ETCD = "etcd"
 
+SSH_PORT = 22
 
-@dataclass(frozen=True)
-class ResourceResult:
-    """A provider resource and what was done with it.
-
-    ``outcome`` is ``CREATED``, ``ADOPTED``, ``REMOVED``, ``REVERTED``, or ``RETAINED`` if others use the resource.
-    """
-
-    kind: str
-    name: str
-    outcome: str
-
-
-@dataclass(frozen=True)
-class ProvisionedServer:
-    """A server that has been created or adopted.
-
-    Attributes:
-        name: the provider's name for the server.
-        node_name: the name of the node that it replaces.
-        address: the address for SSH.
-        host_keys: trusted keys as ``ssh-ed25519 AAAA…``. Empty if the user's known_hosts applies.
-        has_bootstrap_key: whether the last of ``host_keys`` is the key passed in at creation.
-        provider_id: the value for the node's ``spec.providerID``, if there is one.
-    """
-
-    name: str
-    node_name: str
-    address: str
-    public: tuple[str, ...] = ()
-    private: tuple[str, ...] = ()
-    host_keys: tuple[str, ...] = ()
-    server_type: str = ""
-    location: str = ""
-    _: KW_ONLY
-    has_bootstrap_key: bool = False
-    provider_id: str = ""
-
-
-@dataclass(frozen=True)
-class ProvisionedLoadBalancer:
-    """A load balancer with its public addresses, or its private ones if it has no others."""
-
-    name: str
-    addresses: tuple[str, ...]
-    outcome: str
-    targets: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class TargetHealth:
-    """The health of one target port: ``healthy``, ``unhealthy`` or ``unknown`` (not checked yet)."""
-
-    target: str
-    port: int
-    status: str
-
-
-@dataclass(frozen=True)
-class OldServerStatus:
-    """The provider's view of a server of the old cluster.
-
-    Attributes:
-        off: whether the server is certainly powered off or deleted.
-        exists: whether the provider has it. An unknown server may still be running elsewhere.
-    """
-
-    name: str
-    _: KW_ONLY
-    off: bool
-    exists: bool = False
-    addresses: frozenset[str] = frozenset()
-
-
-@dataclass(frozen=True)
-class DnsRecordSet:
-    """The DNS records of one name and type. ``ttl`` is in seconds, or None for the zone's default."""
-
-    name: str
-    kind: str
-    values: tuple[str, ...]
-    ttl: int | None = None
-
-
-@dataclass(frozen=True)
-class DnsChange:
-    """A change of a record set. ``before`` is None if the set was created."""
-
-    before: DnsRecordSet | None
-    after: DnsRecordSet
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProviderVolume:
-    """A block storage volume, and the id of the server that it is attached to."""
-
-    location: str
-    server: int | None
-
-
-@dataclass(frozen=True)
-class DesiredResources:
-    """All resources that one restore needs, and those of the old cluster that they replace.
-
-    Attributes:
-        restore_id: stored as a label on every created resource.
-        replace: whether new servers take over the names of ``old_servers``, which are powered off and renamed but never
-            deleted.
-        expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
-        volumes: the provider's ids of the volumes that the cluster keeps using.
-        old_resources: collection, id and name of resources that identify the old cluster's project.
-
-    Raises:
-        ValueError: the restore's id is not a valid label value.
-    """
-
-    restore_id: str
-    servers: tuple[DesiredServer, ...]
-    keys: tuple[SshKey, ...] = ()
-    network: DesiredNetwork | None = None
-    firewalls: tuple[DesiredFirewall, ...] = ()
-    placement_groups: tuple[str, ...] = ()
-    balancer: DesiredLoadBalancer | None = None
-    floating_ips: tuple[DesiredFloatingIp, ...] = ()
-    alternatives: tuple[ServerFallback, ...] = ()
-    old_servers: tuple[OldServer, ...] = ()
-    _: KW_ONLY
-    replace: bool = False
-    expires: str = ""
-    volumes: tuple[int, ...] = ()
-    old_resources: tuple[tuple[str, int, str], ...] = ()
-
-    def __post_init__(self) -> None:
-        if not _RESTORE_ID.fullmatch(self.restore_id):
-            raise ValueError(
-                f"{self.restore_id!r} is not a valid restore id: use lower-case letters, digits and hyphens"
-            )
-
-    def server(self, name: str) -> DesiredServer:
-        """Return the server with this new name."""
-        return next(server for server in self.servers if server.name == name)
+_RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+"""A valid label value: up to 63 characters, with no hyphen at either end."""
 
 
 class Provider(Protocol):
-    """A source of servers and related resources for a restore.
+    """A source of machines and related resources for a restore.
 
     Every call can be interrupted and repeated. Created resources carry the restore's id, so the next call adopts them.
-    Changed resources carry their original state, so ``destroy`` can revert them. Calls for different servers may run
+    Changed resources carry their original state, so ``destroy`` can revert them. Calls for different machines may run
     concurrently.
 
     All calls raise:
@@ -203,47 +71,55 @@ class Provider(Protocol):
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         """Create or adopt the network, firewalls, SSH keys and placement groups.
 
-        Like ``fence``, this also detaches the cluster's volumes from old servers that are off.
+        Like ``fence``, this also detaches the cluster's volumes from old machines that are off.
         """
         ...
 
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
-        """Create or adopt a server and wait until it runs. Call ``ensure_shared_resources`` first."""
+        """Create or adopt a machine, and wait until it runs. Call ``ensure_shared_resources`` first."""
         ...
 
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
-        """Return the addresses of the restore's servers, including unfinished ones. Changes nothing."""
+        """Return the addresses of the restore's machines, including unfinished ones. Changes nothing."""
         ...
 
     def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
-        """Return the names and addresses of the restore's servers that are not powered off. Changes nothing."""
+        """Return the addresses of the restore's machines that are not powered off, by name. Changes nothing."""
         ...
 
     def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
-        """Replace the recorded host keys of a server; see ``replace_bootstrap_key``."""
+        """Replace the recorded host keys of a machine; see ``first_boot.replace_bootstrap_key``.
+
+        Args:
+            host_keys: the machine's own key, followed by the bootstrap key while that may still be in use.
+        """
         ...
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        """Return the status of each server of the old cluster. Changes nothing."""
+        """Return the status of each machine of the old cluster. Changes nothing."""
         ...
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
-        """Make the cluster's volumes available to the new servers alone, or raise ``PreflightFailed``."""
+        """Make the cluster's volumes available to the new machines alone, or raise ``PreflightFailed``."""
         ...
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        """Remove the old servers from the load balancer, power them off and return their status.
+        """Remove the old machines from the load balancer, power them off and return their status.
 
         A provider that cannot do this reports them as not off.
         """
         ...
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-        """Create or adopt the load balancer, and route it and the Floating IPs to the new servers."""
+        """Create or adopt the load balancer, and route it and the Floating IPs to the new machines.
+
+        Returns:
+            None if the cluster has no load balancer.
+        """
         ...
 
     def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
-        """Return the load balancer's health status of the new servers."""
+        """Return the load balancer's health status of the new machines."""
         ...
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
@@ -275,49 +151,64 @@ class Provider(Protocol):
         ...
 
 
-@dataclass(frozen=True)
-class DesiredNetwork:
-    """A private network. An existing network with this name is adopted unchanged."""
-
-    name: str
-    ip_range: str = ""
-    """Empty if unknown. The network must then exist already."""
-    subnets: tuple[NetworkSubnet, ...] = ()
-    routes: tuple[NetworkRoute, ...] = ()
-    vswitches: tuple[NetworkSubnet, ...] = ()
-    """The subnets of dedicated servers. A vSwitch cannot be ordered through the API, so they are not recreated."""
-
-    @property
-    def nat_gateway(self) -> str | None:
-        """The address that the network sends traffic for the internet to."""
-        return next((route.gateway for route in self.routes if route.destination == "0.0.0.0/0"), None)
+# Requests: what a restore needs.
 
 
 @dataclass(frozen=True)
-class DesiredFirewall:
-    """A firewall for public addresses. An existing firewall with this name is adopted with its rules."""
+class DesiredResources:
+    """All resources that one restore needs, and those of the old cluster that they replace.
 
-    name: str
-    rules: tuple[FirewallRule, ...]
+    Attributes:
+        restore_id: stored as a label on every created resource.
+        alternatives: what to order if a machine's type is sold out, in the order of preference.
+        replace: whether new machines take over the names of ``old_servers``, which are powered off and renamed but
+            never deleted.
+        expires: when a rehearsal's resources expire (RFC 3339, UTC). Empty for a real restore.
+        volumes: the provider's ids of the volumes that the cluster keeps using.
+        old_resources: resources that identify the old cluster's project.
 
+    Raises:
+        ValueError: the restore's id is not a valid label value.
+    """
 
-@dataclass(frozen=True)
-class SshKey:
-    """A public key that may log in. An existing entry with the same key is adopted."""
+    restore_id: str
+    servers: tuple[DesiredServer, ...]
+    keys: tuple[SshKey, ...] = ()
+    network: DesiredNetwork | None = None
+    firewalls: tuple[DesiredFirewall, ...] = ()
+    placement_groups: tuple[str, ...] = ()
+    balancer: DesiredLoadBalancer | None = None
+    floating_ips: tuple[DesiredFloatingIp, ...] = ()
+    alternatives: tuple[ServerFallback, ...] = ()
+    old_servers: tuple[OldServer, ...] = ()
+    _: KW_ONLY
+    replace: bool = False
+    expires: str = ""
+    volumes: tuple[int, ...] = ()
+    old_resources: tuple[OldResource, ...] = ()
 
-    name: str
-    public_key: str
+    def __post_init__(self) -> None:
+        if not _RESTORE_ID.fullmatch(self.restore_id):
+            raise ValueError(
+                f"{self.restore_id!r} is not a valid restore id: use lower-case letters, digits and hyphens"
+            )
+
+    def server(self, name: str) -> DesiredServer:
+        """Return the machine with this new name, which must be among ``servers``."""
+        return next(server for server in self.servers if server.name == name)
 
 
 @dataclass(frozen=True)
 class DesiredServer:
-    """A server to create.
+    """A machine to create.
 
     Attributes:
-        node_name: the name of the node that the server replaces.
-        role: the k3s role, ``server`` or ``agent``; or ``etcd`` for a host of an external etcd.
-        primary_addresses: names of the old server's Primary IPs to take over.
-        old_addresses: the old server's public addresses according to the provider.
+        name: the name that the machine gets at the provider, such as ``k3s-w1-r3fa9c2``.
+        node_name: the name of the node that the machine replaces, such as ``k3s-w1``.
+        role: ``SERVER`` or ``AGENT`` for a node, or ``ETCD`` for a member of an external etcd.
+        firewalls: names of firewalls in ``DesiredResources.firewalls``.
+        primary_addresses: names of the old machine's Primary IPs to take over.
+        old_addresses: the old machine's public addresses according to the provider.
         swap: bytes of swap space.
         ssh_port: the port of sshd, or None for the default.
     """
@@ -349,16 +240,37 @@ class ServerFallback:
 
 
 @dataclass(frozen=True)
-class OldServer:
-    """A server of the old cluster, as recorded in the backup.
-
-    Attributes:
-        id: the provider's id. If it was not recorded, the server is identified by its name and one of ``addresses``.
-    """
+class DesiredNetwork:
+    """A private network. An existing network with this name is adopted unchanged."""
 
     name: str
-    id: int | None = None
-    addresses: frozenset[str] = frozenset()
+    ip_range: str = ""
+    """Empty if unknown. The network must then exist already."""
+    subnets: tuple[NetworkSubnet, ...] = ()
+    routes: tuple[NetworkRoute, ...] = ()
+    vswitches: tuple[NetworkSubnet, ...] = ()
+    """The subnets of dedicated machines. A vSwitch cannot be ordered through the API, so they are not recreated."""
+
+    @property
+    def nat_gateway(self) -> str | None:
+        """The address that the network sends traffic for the internet to, or None if it has no such route."""
+        return next((route.gateway for route in self.routes if route.destination == "0.0.0.0/0"), None)
+
+
+@dataclass(frozen=True)
+class DesiredFirewall:
+    """A firewall for public addresses. An existing firewall with this name is adopted with its rules."""
+
+    name: str
+    rules: tuple[FirewallRule, ...]
+
+
+@dataclass(frozen=True)
+class SshKey:
+    """A public key that may log in. An existing entry with the same key is adopted."""
+
+    name: str
+    public_key: str
 
 
 @dataclass(frozen=True)
@@ -367,7 +279,7 @@ class DesiredLoadBalancer:
 
     Attributes:
         services: the API request body of each port.
-        targets: names of the new servers that receive traffic.
+        targets: names of the new machines that receive traffic.
         selector: the label selector of the old targets. Empty if they were listed individually.
         private: whether targets are reached by their private addresses.
         managed_by_cluster: whether the cluster's cloud controller manages the load balancer.
@@ -393,7 +305,139 @@ class DesiredLoadBalancer:
 
 @dataclass(frozen=True)
 class DesiredFloatingIp:
-    """An existing Floating IP and the new server to assign it to."""
+    """An existing Floating IP and the new machine to assign it to."""
 
     name: str
     server: str
+
+
+@dataclass(frozen=True)
+class OldServer:
+    """A machine of the old cluster, as recorded in the backup.
+
+    Attributes:
+        id: the provider's id. If it was not recorded, the machine is identified by its name and one of ``addresses``.
+    """
+
+    name: str
+    id: int | None = None
+    addresses: frozenset[str] = frozenset()
+
+
+class OldResource(NamedTuple):
+    """A resource as recorded in the backup, such as ``("networks", 4711, "k3s")``."""
+
+    collection: str
+    id: int
+    name: str
+
+
+# Results: what a provider reports.
+
+
+@dataclass(frozen=True)
+class ResourceResult:
+    """A provider resource and what was done with it.
+
+    Attributes:
+        kind: a noun for messages, such as ``load balancer``.
+        outcome: ``CREATED``, ``ADOPTED``, ``REMOVED``, ``REVERTED``, or ``RETAINED`` if the resource is still needed.
+    """
+
+    kind: str
+    name: str
+    outcome: str
+
+
+@dataclass(frozen=True)
+class ProvisionedServer:
+    """A machine that has been created or adopted.
+
+    Attributes:
+        name: the provider's name for the machine.
+        node_name: the name of the node that it replaces.
+        address: the address for SSH.
+        public: its public addresses.
+        private: its addresses in private networks.
+        host_keys: trusted keys as ``ssh-ed25519 AAAA…``. Empty if the user's known_hosts applies.
+        has_bootstrap_key: whether the last of ``host_keys`` is the key passed in at creation.
+        provider_id: the value for the node's ``spec.providerID``, if there is one.
+    """
+
+    name: str
+    node_name: str
+    address: str
+    public: tuple[str, ...] = ()
+    private: tuple[str, ...] = ()
+    host_keys: tuple[str, ...] = ()
+    server_type: str = ""
+    location: str = ""
+    _: KW_ONLY
+    has_bootstrap_key: bool = False
+    provider_id: str = ""
+
+
+@dataclass(frozen=True)
+class ProvisionedLoadBalancer:
+    """A load balancer with its public addresses, or its private ones if it has no others.
+
+    Attributes:
+        outcome: ``CREATED`` or ``ADOPTED``.
+        targets: names of the new machines that receive traffic.
+    """
+
+    name: str
+    addresses: tuple[str, ...]
+    outcome: str
+    targets: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class TargetHealth:
+    """The health of one target port: ``healthy``, ``unhealthy`` or ``unknown`` (not checked yet)."""
+
+    target: str
+    port: int
+    status: str
+
+
+@dataclass(frozen=True)
+class OldServerStatus:
+    """The provider's view of a machine of the old cluster.
+
+    Attributes:
+        off: whether the machine is certainly powered off or deleted.
+        exists: whether the provider has it. An unknown machine may still be running elsewhere.
+    """
+
+    name: str
+    _: KW_ONLY
+    off: bool
+    exists: bool = False
+    addresses: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class DnsRecordSet:
+    """The DNS records of one name and type. ``ttl`` is in seconds, or None for the zone's default."""
+
+    name: str
+    kind: str
+    values: tuple[str, ...]
+    ttl: int | None = None
+
+
+@dataclass(frozen=True)
+class DnsChange:
+    """A change of a record set. ``before`` is None if the set was created."""
+
+    before: DnsRecordSet | None
+    after: DnsRecordSet
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProviderVolume:
+    """A block storage volume. ``server`` is the id of the machine that it is attached to, or None if it is detached."""
+
+    location: str
+    server: int | None

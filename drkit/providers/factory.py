@@ -14,6 +14,7 @@ from drkit.providers.power_control import PowerControl, PowerControlSpec
 from drkit.providers.ssh import SshProvider
 
 
+
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     """Return the provider of the target ``targets.NAME``, without querying it.
 
@@ -24,26 +25,38 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     target = config.all_targets[name]
     if plugin := find_plugin(target.provider):
         return plugin.create_provider(config.cluster.name, reporter)
+
     if target.provider == "hetzner":
         from drkit.providers.hetzner.provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
         return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), reporter)
+
+    # A machine that is listed by its name alone has no address, which SshProvider.check reports.
     machines = [*target.servers, *target.agents, *target.etcd]
-    return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
+    addresses = {machine.name: machine.address for machine in machines if isinstance(machine, Server)}
+    return SshProvider(addresses)
 
 
 def server_architecture(provider: str | None, server_type: str) -> str:
-    """Return the CPU architecture of the servers that a provider creates, without querying it."""
+    """Return the CPU architecture of a provider's server type, such as ``arm64``, without querying the provider."""
     if plugin := find_plugin(provider):
         return plugin.server_architecture(server_type)
-    return "arm64" if server_type.startswith("cax") else "amd64"  # Hetzner has one line of ARM servers
+
+    # CAX is Hetzner's only line with ARM processors.
+    return "arm64" if server_type.startswith("cax") else "amd64"
 
 
 def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]:
-    """Return the volumes in the Hetzner project of the target ``name``, by CSI volume handle."""
+    """Return the volumes in the Hetzner project of the target ``name``, by CSI volume handle.
+
+    Raises:
+        ConfigurationError: the API token is missing.
+        ProviderFailed: the API is unreachable or rejects a request.
+    """
     from drkit.providers.hetzner.provider import HetznerProvider  # noqa: PLC0415 - slow to import
 
-    return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), PlainReporter()).list_volumes()
+    provider = HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), PlainReporter())
+    return provider.list_volumes()
 
 
 def hetzner_token(config: Config, name: str) -> str:
@@ -76,8 +89,10 @@ def create_power_control(spec: PowerControlSpec, reporter: Reporter) -> PowerCon
     """
     if plugin := find_plugin(spec.provider):
         return plugin.create_power_control(spec.arguments["cluster"])
+
     if spec.provider == "hetzner":
         from drkit.providers.hetzner.power import HetznerPower  # noqa: PLC0415 - slow to import
 
         return HetznerPower(spec.arguments["token"], spec.arguments["endpoint"], reporter)
+
     raise ProviderFailed(f"unknown provider {spec.provider}")

@@ -1,12 +1,20 @@
-"""First boot of a new server: its cloud-config and a host key that is trusted from the first connection.
+"""First boot of a new machine: its cloud-config, and a host key that is trusted from the first connection.
 
-The provider's API is the only trusted channel to a new server. drkit generates a bootstrap key in memory and never
+The provider's API is the only trusted channel to a new machine. drkit generates a *bootstrap key* in memory and never
 writes it to disk. A single API call puts the private key into ``user_data`` and the public key into a label, so no
-server exists without a known key, even if drkit is killed.
+machine exists without a known key, even if drkit is killed.
 
-Anything on the server, including pods, can read ``user_data`` from the metadata service
+Anything on the machine, including pods, can read ``user_data`` from the metadata service
 (http://169.254.169.254/hetzner/v1/userdata), and it cannot be changed. The bootstrap key is therefore used only for the
-first contact. ``replace_bootstrap_key`` then has the server generate a key that never leaves it.
+first contact. ``replace_bootstrap_key`` then has the machine generate its *own key*, which never leaves it.
+
+The labels always include the key that sshd uses, so the replacement can be interrupted at any point:
+
+    after this step        sshd uses    HOST_KEY_LABEL    BOOTSTRAP_KEY_LABEL
+    create the machine     bootstrap    bootstrap         bootstrap
+    record the own key     bootstrap    own               bootstrap
+    switch sshd            own          own               bootstrap
+    forget the old key     own          own               (removed)
 
 For ``ssh_keys`` and ``ssh_deletekeys``, see https://docs.cloud-init.io/en/latest/reference/modules.html#ssh.
 """
@@ -33,14 +41,17 @@ from drkit.providers.base import SSH_PORT, DesiredNetwork, DesiredServer, Provid
 KEY_TYPE = "ssh-ed25519"
 HOST_KEY_LABEL = "drkit-host-key"
 BOOTSTRAP_KEY_LABEL = "drkit-bootstrap-key"
-"""Holds the key from ``user_data`` until the server is known to use its own."""
+"""Holds the key from ``user_data`` until the machine is known to use its own."""
 
 _KEY_BYTES = 32
 _WIRE_PREFIX = len(KEY_TYPE).to_bytes(4) + KEY_TYPE.encode() + _KEY_BYTES.to_bytes(4)
 """The bytes that precede the raw key in the SSH wire format (RFC 8709)."""
-_PADDING = "k"
-"""Wraps the base64 text, because a label value must start and end with a letter or digit."""
-_LABEL_VALUE = re.compile(rf"{_PADDING}[A-Za-z0-9_-]{{43}}{_PADDING}")
+
+_WRAPPER = "k"
+"""Stands before and after the base64 text, because a label value must start and end with a letter or digit."""
+_LABEL_VALUE = re.compile(rf"{_WRAPPER}[A-Za-z0-9_-]{{43}}{_WRAPPER}")
+"""A raw key takes 43 characters of base64."""
+
 _SCRIPT_TIMEOUT_SECONDS = 60.0
 
 # Find sshd's Ed25519 key file and its current public key. In all scripts, "$1" is the public bootstrap key.
@@ -48,6 +59,8 @@ _FIND_KEY_SCRIPT = """set -eu
 file=$(/usr/sbin/sshd -T | awk '$1 == "hostkey" && $2 ~ /ed25519/ {print $2; exit}')
 current=$(ssh-keygen -y -f "$file" | cut -d ' ' -f 1,2)
 """
+
+# Print the public part of the machine's own key. Until the switch, the key waits in "$file.next".
 _GENERATE_KEY_SCRIPT = (
     _FIND_KEY_SCRIPT
     + """if [ "$current" = "$1" ]; then
@@ -61,6 +74,8 @@ fi
 echo "$current"
 """
 )
+
+# Move the waiting key into place, unless an earlier attempt has done so.
 _SWITCH_KEY_SCRIPT = (
     _FIND_KEY_SCRIPT
     + """if [ "$current" = "$1" ]; then
@@ -73,8 +88,9 @@ systemctl reload ssh.service || systemctl reload sshd.service
 """
 )
 
-# DHCP in private networks sets no default route (since 2025-08-11) and no resolver. A loop works with every network
-# manager and interface name: the private address may arrive late, and a renewed lease may remove the route.
+# DHCP in private networks sets no default route (since 2025-08-11) and no resolver. The private address may arrive
+# late, and a renewed lease may remove the route, so a service sets it in a loop. That works with every network
+# manager and interface name.
 _DEFAULT_ROUTE = """\
 cat >/etc/drkit-default-route.sh <<'END'
 while :; do
@@ -97,7 +113,9 @@ systemctl try-restart --no-block systemd-resolved.service || true
 systemctl enable --now --no-block drkit-default-route.service
 """
 _RESOLVERS = "185.12.64.1 185.12.64.2"
-# SELinux must allow the port. Ubuntu generates ssh.socket from sshd's configuration.
+
+# Make sshd listen on another port. SELinux must allow the port. Ubuntu generates ssh.socket from sshd's configuration,
+# so systemd must reload its units.
 _RESTART_SSHD = """\
 if command -v semanage; then semanage port -a -t ssh_port_t -p tcp {port}; fi
 systemctl daemon-reload
@@ -123,7 +141,7 @@ def generate_host_key() -> HostKeyPair:
 
 
 def render_user_data(key: HostKeyPair, **settings: object) -> str:
-    """Return a new server's cloud-config: its host key, no login by password, and further ``settings``.
+    """Return a new machine's cloud-config: its host key, no login by password, and further ``settings``.
 
     Login keys are passed through the API's ``ssh_keys``. Without one, Hetzner would email a root password.
     """
@@ -133,64 +151,65 @@ def render_user_data(key: HostKeyPair, **settings: object) -> str:
         "ssh_keys": {"ed25519_private": key.private, "ed25519_public": key.public},
         "ssh_pwauth": False,
     }
+
     # JSON values are valid YAML.
-    return "#cloud-config\n" + "".join(f"{name}: {json.dumps(value)}\n" for name, value in config.items())
+    lines = [f"{name}: {json.dumps(value)}\n" for name, value in config.items()]
+    return "#cloud-config\n" + "".join(lines)
 
 
-def key_to_label(public: str) -> str:
-    """Encode a public key as a label value. Raises ``ValueError`` unless it is an Ed25519 key."""
-    kind, _, rest = public.partition(" ")
-    blob = base64.b64decode(rest.split()[0], validate=True)
-    if kind != KEY_TYPE or len(blob) != len(_WIRE_PREFIX) + _KEY_BYTES:
-        raise ValueError(f"{public!r} is not an {KEY_TYPE} key")
-    raw = blob[-_KEY_BYTES:]
-    return _PADDING + base64.urlsafe_b64encode(raw).decode().rstrip("=") + _PADDING
+def cloud_config_settings(server: DesiredServer, network: DesiredNetwork | None) -> dict[str, Any]:
+    """Return the top-level keys of a machine's cloud-config, apart from its host key.
 
+    Hetzner does not return the old machine's ``user_data``. These are the settings from it that clusters created by
+    kube-hetzner and hetzner-k3s depend on. Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
+    """
+    # On MicroOS the last partition is /var. On other images both paths name the root partition.
+    config: dict[str, Any] = {"growpart": {"devices": ["/", "/var"]}}
 
-def key_from_label(value: str) -> str:
-    """Decode a label value into ``ssh-ed25519 AAAA…``. Raises ``ValueError`` if it is malformed."""
-    if not _LABEL_VALUE.fullmatch(value):
-        raise ValueError(f"{value!r} is not a host key")
-    raw = base64.urlsafe_b64decode(value[1:-1] + "=")
-    return f"{KEY_TYPE} {base64.b64encode(_WIRE_PREFIX + raw).decode()}"
+    if server.swap:
+        config["swap"] = {"filename": "/var/swapfile", "size": server.swap, "maxsize": server.swap}
 
+    if not server.public_ipv4 and network is not None and network.nat_gateway:
+        router = ipaddress.ip_network(network.ip_range)[1]  # the first address of the range
+        # Unlike runcmd, bootcmd runs before drkit can log in and download k3s.
+        config["bootcmd"] = [_DEFAULT_ROUTE.format(router=router, resolvers=_RESOLVERS)]
 
-def host_keys_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the trusted host keys in a server's labels, with the bootstrap key last."""
-    values = [labels[name] for name in (HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL) if name in labels]
-    return tuple(dict.fromkeys(key_from_label(value) for value in values if _LABEL_VALUE.fullmatch(value)))
+    if server.ssh_port not in {None, SSH_PORT}:
+        config["write_files"] = [{"path": "/etc/ssh/sshd_config.d/drkit.conf", "content": f"Port {server.ssh_port}\n"}]
+        config["runcmd"] = [_RESTART_SSHD.format(port=server.ssh_port)]
 
-
-def host_key_labels(keys: Sequence[str]) -> dict[str, str]:
-    """Return the labels for a server's own key, optionally followed by its bootstrap key."""
-    return {name: key_to_label(key) for name, key in zip((HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL), keys, strict=False)}
+    return config
 
 
 def replace_bootstrap_key(
     provider: Provider, server: ProvisionedServer, node: Node, trust: Callable[[ProvisionedServer], None]
 ) -> ProvisionedServer:
-    """Make a new server generate and use its own host key, unless it already does.
+    """Make a new machine generate and use its own host key, unless it already does. Return it with that key.
 
-    This can be interrupted and repeated: the server's labels always include the key in use.
+    This can be interrupted and repeated: the machine's labels always include the key in use.
 
     Args:
-        node: the SSH connection to the server.
-        trust: makes that connection accept the given server's host keys.
+        node: the SSH connection to the machine.
+        trust: makes that connection accept the given machine's host keys.
 
     Raises:
-        NodeUnreachable: the server is unreachable.
+        NodeUnreachable: the machine is unreachable.
         ProviderFailed: the key could not be replaced.
     """
     if not server.has_bootstrap_key:
         return server
+
     bootstrap_key = server.host_keys[-1]
     own_key = _run_script(node, _GENERATE_KEY_SCRIPT, bootstrap_key).strip()
+
     with_both_keys = provider.store_host_keys(server, (own_key, bootstrap_key))
     trust(with_both_keys)
+
     _run_script(node, _SWITCH_KEY_SCRIPT, bootstrap_key)
-    updated = provider.store_host_keys(with_both_keys, (own_key,))
-    trust(updated)
-    return updated
+
+    with_own_key = provider.store_host_keys(with_both_keys, (own_key,))
+    trust(with_own_key)
+    return with_own_key
 
 
 def _run_script(node: Node, script: str, bootstrap_key: str) -> str:
@@ -200,24 +219,49 @@ def _run_script(node: Node, script: str, bootstrap_key: str) -> str:
             f"{node.name}: cannot replace the bootstrap host key\n{tail(result.stderr)}",
             "use an image that has OpenSSH with an Ed25519 host key, such as Debian or Ubuntu",
         )
+
     return result.stdout.decode(errors="replace")
 
 
-def cloud_config_settings(server: DesiredServer, network: DesiredNetwork | None) -> dict[str, Any]:
-    """Return the top-level keys of a server's cloud-config, apart from its host key.
+def host_key_labels(keys: Sequence[str]) -> dict[str, str]:
+    """Return the labels for a machine's own key, optionally followed by its bootstrap key."""
+    label_names = (HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL)
+    return {name: key_to_label(key) for name, key in zip(label_names, keys, strict=False)}
 
-    Hetzner does not return a server's ``user_data``. These are the settings from it that clusters created by
-    kube-hetzner and hetzner-k3s depend on. Format: https://docs.cloud-init.io/en/latest/reference/modules.html.
+
+def host_keys_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the distinct host keys in a machine's labels, with the bootstrap key last. Ignore malformed labels."""
+    values = [labels[name] for name in (HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL) if name in labels]
+    keys = [key_from_label(value) for value in values if _LABEL_VALUE.fullmatch(value)]
+    return tuple(dict.fromkeys(keys))
+
+
+def key_to_label(public: str) -> str:
+    """Encode ``ssh-ed25519 AAAA…`` as a label value. Only the raw key is kept, because a label has no room for more.
+
+    Raises:
+        ValueError: the key is not an Ed25519 key.
     """
-    # On MicroOS the last partition is /var. On other images both paths name the root partition.
-    config: dict[str, Any] = {"growpart": {"devices": ["/", "/var"]}}
-    if server.swap:
-        config["swap"] = {"filename": "/var/swapfile", "size": server.swap, "maxsize": server.swap}
-    if not server.public_ipv4 and network is not None and network.nat_gateway:
-        router = ipaddress.ip_network(network.ip_range)[1]
-        # Unlike runcmd, bootcmd runs before drkit can log in and download k3s.
-        config["bootcmd"] = [_DEFAULT_ROUTE.format(router=router, resolvers=_RESOLVERS)]
-    if server.ssh_port not in {None, SSH_PORT}:
-        config["write_files"] = [{"path": "/etc/ssh/sshd_config.d/drkit.conf", "content": f"Port {server.ssh_port}\n"}]
-        config["runcmd"] = [_RESTART_SSHD.format(port=server.ssh_port)]
-    return config
+    key_type, _, key_and_comment = public.partition(" ")
+    wire_format = base64.b64decode(key_and_comment.split()[0], validate=True)
+    if key_type != KEY_TYPE or len(wire_format) != len(_WIRE_PREFIX) + _KEY_BYTES:
+        raise ValueError(f"{public!r} is not an {KEY_TYPE} key")
+
+    raw_key = wire_format[-_KEY_BYTES:]
+    encoded = base64.urlsafe_b64encode(raw_key).decode().rstrip("=")
+    return f"{_WRAPPER}{encoded}{_WRAPPER}"
+
+
+def key_from_label(value: str) -> str:
+    """Decode a label value into ``ssh-ed25519 AAAA…``.
+
+    Raises:
+        ValueError: the value is malformed.
+    """
+    if not _LABEL_VALUE.fullmatch(value):
+        raise ValueError(f"{value!r} is not a host key")
+
+    encoded = value.removeprefix(_WRAPPER).removesuffix(_WRAPPER)
+    raw_key = base64.urlsafe_b64decode(encoded + "=")
+    wire_format = _WIRE_PREFIX + raw_key
+    return f"{KEY_TYPE} {base64.b64encode(wire_format).decode()}"

@@ -1,4 +1,11 @@
-"""Names and labels of the resources that a restore creates or changes."""
+"""Names and labels of the resources that a restore creates or changes.
+
+The labels are the record of what a restore has done. They are stored at the provider, so that an interrupted restore
+can be continued or removed even without this machine's state:
+
+- A created resource has the label ``CREATED_BY``. A teardown deletes it.
+- An existing resource gets ``CHANGED_BY`` and its original state before it is changed. A teardown reverts it.
+"""
 
 from __future__ import annotations
 
@@ -21,68 +28,84 @@ ORIGINAL_STATE = "drkit-before"
 EXPIRES = "drkit-expires"
 """When a rehearsal's resource expires, in Unix time, because label values cannot contain colons."""
 NODE_NAME = "drkit-node"
-"""The name of the node that a server replaces."""
-
-_LABEL_PREFIX = "drkit-"
+"""The name of the node that a machine replaces."""
 
 MAX_NAME_LENGTH = 63
 """The limit for host names (RFC 1123) and label values."""
-_DIGITS = 6
-_SUFFIX = re.compile(rf"(.+)-r[0-9a-f]{{{_DIGITS}}}")
-_CHUNK_LENGTH = MAX_NAME_LENGTH - 2
-_PADDING = "v"
-"""Wraps each base64 chunk, because a label value must start and end with a letter or digit."""
+
+_LABEL_PREFIX = "drkit-"
+_HASH_DIGITS = 6
+_RESTORED_NAME = re.compile(rf"(?P<original>.+)-r[0-9a-f]{{{_HASH_DIGITS}}}")
+"""A name that a restore has given, such as ``k3s-w1-r3fa9c2``."""
+
+_WRAPPER = "v"
+"""Stands before and after each base64 chunk, because a label value must start and end with a letter or digit."""
+_CHUNK_LENGTH = MAX_NAME_LENGTH - 2 * len(_WRAPPER)
 
 
 def short_id(restore_id: str) -> str:
-    """Return a short hash of a restore's id for use in names."""
-    return hashlib.sha256(restore_id.encode()).hexdigest()[:_DIGITS]
+    """Return a hash of a restore's id for use in names: six hexadecimal digits."""
+    return hashlib.sha256(restore_id.encode()).hexdigest()[:_HASH_DIGITS]
 
 
 def new_names(old: Collection[str], restore_id: str, *, replace: bool) -> dict[str, str]:
-    """Map node names to unique names for the new servers. With ``replace``, the names stay the same.
+    """Map the names of old resources to unique names for the new ones. With ``replace``, the names stay the same.
 
-    Names are unique within a project and the old servers may still exist, so ``k3s-w1`` becomes ``k3s-w1-r<six
-    digits>``. A second restore replaces the suffix.
+    Names are unique within a project and the old resources may still exist, so ``k3s-w1`` becomes ``k3s-w1-r3fa9c2``.
+    A second restore replaces the suffix. It appends another one only if two resources would otherwise get one name.
     """
     if replace:
         return {name: name for name in old}
+
+    suffix = f"-r{short_id(restore_id)}"
     stems = {name: original_name(name) for name in old}
     all_stems = list(stems.values())
-    return {
-        # Use the stem only if it collides with no other name or stem.
-        name: _append_within_limit(
-            stem if stem not in old and all_stems.count(stem) == 1 else name, f"-r{short_id(restore_id)}"
-        )
-        for name, stem in stems.items()
-    }
 
+    names: dict[str, str] = {}
+    for name, stem in stems.items():
+        stem_is_free = stem not in old and all_stems.count(stem) == 1
+        base = stem if stem_is_free else name
+        names[name] = _append_within_limit(base, suffix)
 
-def original_name(name: str) -> str:
-    """Strip the suffix added by an earlier restore."""
-    match = _SUFFIX.fullmatch(name)
-    return match[1] if match else name
+    return names
 
 
 def _append_within_limit(base: str, suffix: str) -> str:
     room = MAX_NAME_LENGTH - len(suffix)
     if len(base) <= room:
         return base + suffix
+
     # A digest keeps truncated names unique.
-    digest = hashlib.sha256(base.encode()).hexdigest()[:_DIGITS]
-    return f"{base[: room - _DIGITS - 1].rstrip('-.')}-{digest}{suffix}"
+    digest = f"-{short_id(base)}"
+    truncated = base[: room - len(digest)].rstrip("-.")
+    return truncated + digest + suffix
+
+
+def original_name(name: str) -> str:
+    """Strip the suffix of an earlier restore, if there is one: ``k3s-w1-r3fa9c2`` becomes ``k3s-w1``."""
+    match = _RESTORED_NAME.fullmatch(name)
+    return match["original"] if match else name
 
 
 def retired_name(name: str, restore_id: str) -> str:
-    """Return the name for an old server whose name is taken over by a new one."""
+    """Return the name for an old machine whose name is taken over by a new one, such as ``k3s-w1-old-3fa9c2``."""
     suffix = f"-old-{short_id(restore_id)}"
-    return name[: MAX_NAME_LENGTH - len(suffix)].rstrip("-.") + suffix
+    room = MAX_NAME_LENGTH - len(suffix)
+    return name[:room].rstrip("-.") + suffix
 
 
 def mark_created(restore_id: str, labels: Mapping[str, str] | None = None, expires: str = "") -> dict[str, str]:
-    """Return ``labels`` marked as created by a restore. A rehearsal also gives ``expires`` (RFC 3339, UTC)."""
-    expiry = {EXPIRES: f"{parse_timestamp(expires).timestamp():.0f}"} if expires else {}
-    return {**without_drkit_labels(labels or {}), CREATED_BY: restore_id, **expiry}
+    """Return ``labels`` marked as created by a restore, without any other label of drkit's.
+
+    Args:
+        expires: when a rehearsal's resource expires (RFC 3339, UTC). Empty for a real restore.
+    """
+    marked = without_drkit_labels(labels or {})
+    marked[CREATED_BY] = restore_id
+    if expires:
+        marked[EXPIRES] = f"{parse_timestamp(expires).timestamp():.0f}"
+
+    return marked
 
 
 def unmark_created(labels: Mapping[str, str]) -> dict[str, str]:
@@ -91,37 +114,68 @@ def unmark_created(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def expired_restore_ids(label_sets: Iterable[Mapping[str, str]], now: datetime) -> tuple[str, ...]:
-    """Return the ids of the rehearsals whose resources have all expired, given each resource's labels."""
-    ends: dict[str, float] = {}
+    """Return the sorted ids of the rehearsals whose resources have all expired, given each resource's labels.
+
+    A resource without a valid ``EXPIRES`` label never expires, so a real restore is never among them.
+    """
+    latest_expiry: dict[str, float] = {}
     for labels in label_sets:
-        restore = labels.get(CREATED_BY)
-        expiry = labels.get(EXPIRES, "")
-        if restore:
-            end = int(expiry) if expiry.isascii() and expiry.isdigit() else math.inf
-            ends[restore] = max(end, ends.get(restore, 0.0))
-    return tuple(sorted(restore for restore, end in ends.items() if end <= now.timestamp()))
+        if restore_id := labels.get(CREATED_BY):
+            latest_expiry[restore_id] = max(_expiry_of(labels), latest_expiry.get(restore_id, 0.0))
+
+    expired = [restore_id for restore_id, expiry in latest_expiry.items() if expiry <= now.timestamp()]
+    return tuple(sorted(expired))
+
+
+def _expiry_of(labels: Mapping[str, str]) -> float:
+    text = labels.get(EXPIRES, "")
+    is_unix_time = text.isascii() and text.isdigit()
+    return int(text) if is_unix_time else math.inf
 
 
 def mark_changed(restore_id: str, labels: Mapping[str, str], before: Any) -> dict[str, str]:
-    """Return ``labels`` marked as changed by a restore, with the JSON value ``before`` encoded in them."""
-    text = base64.urlsafe_b64encode(json.dumps(before, separators=(",", ":")).encode()).decode().rstrip("=")
-    chunks = [text[start : start + _CHUNK_LENGTH] for start in range(0, len(text), _CHUNK_LENGTH)]
-    numbered = {f"{ORIGINAL_STATE}-{number:02}": f"{_PADDING}{chunk}{_PADDING}" for number, chunk in enumerate(chunks)}
-    return {**unmark_changed(labels), CHANGED_BY: restore_id, **numbered}
+    """Return ``labels`` marked as changed by a restore, with the JSON value ``before`` encoded in them.
+
+    A label value is short and allows few characters. The JSON is therefore encoded as base64, and split over the labels
+    ``drkit-before-00``, ``drkit-before-01`` and so on. They replace any state that was recorded earlier.
+    """
+    document = json.dumps(before, separators=(",", ":"))
+    encoded = base64.urlsafe_b64encode(document.encode()).decode().rstrip("=")
+    chunks = [encoded[start : start + _CHUNK_LENGTH] for start in range(0, len(encoded), _CHUNK_LENGTH)]
+
+    marked = unmark_changed(labels)
+    marked[CHANGED_BY] = restore_id
+    for number, chunk in enumerate(chunks):
+        marked[f"{ORIGINAL_STATE}-{number:02}"] = f"{_WRAPPER}{chunk}{_WRAPPER}"
+
+    return marked
 
 
 def unmark_changed(labels: Mapping[str, str]) -> dict[str, str]:
     """Return ``labels`` without the marks added by ``mark_changed``."""
-    return {
-        key: value for key, value in labels.items() if key != CHANGED_BY and not key.startswith(f"{ORIGINAL_STATE}-")
-    }
+    return {key: value for key, value in labels.items() if key != CHANGED_BY and not _is_state_label(key)}
+
+
+def is_changed_by_another(labels: Mapping[str, str], restore_id: str) -> bool:
+    """Return whether a restore other than this one has marked the resource as changed."""
+    return CHANGED_BY in labels and labels[CHANGED_BY] != restore_id
 
 
 def original_state(labels: Mapping[str, str]) -> Any:
-    """Decode the state that ``mark_changed`` stored in the labels."""
-    chunks = [labels[key][1:-1] for key in sorted(labels) if key.startswith(f"{ORIGINAL_STATE}-")]
-    text = "".join(chunks)
-    return json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
+    """Decode the state that ``mark_changed`` stored in the labels.
+
+    Raises:
+        ValueError: the labels hold no state, or a damaged one.
+    """
+    wrapped_chunks = [labels[key] for key in sorted(labels) if _is_state_label(key)]
+    encoded = "".join(chunk[1:-1] for chunk in wrapped_chunks)
+
+    padding = "=" * (-len(encoded) % 4)
+    return json.loads(base64.urlsafe_b64decode(encoded + padding))
+
+
+def _is_state_label(key: str) -> bool:
+    return key.startswith(f"{ORIGINAL_STATE}-")
 
 
 def without_drkit_labels(labels: Mapping[str, str]) -> dict[str, str]:

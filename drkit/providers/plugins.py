@@ -21,18 +21,24 @@ class ProviderPlugin(Protocol):
 
     disposable: bool
     """Whether its clusters are only for practice. They allow every drill, and their tokens are not Hetzner's."""
+
     default_server: tuple[str, str, str]
-    """The type, image and location of new servers."""
+    """The type, image and location of new machines."""
+
     default_balancer: str | None
     """The load balancer of a target that names none."""
 
-    def create_provider(self, cluster: str, reporter: Reporter) -> Provider: ...
+    def create_provider(self, cluster: str, reporter: Reporter) -> Provider:
+        """Return the provider that restores the cluster with this name."""
+        ...
 
     def server_architecture(self, server_type: str) -> str:
         """Return the CPU architecture of a server type, as Kubernetes or ``uname -m`` names it."""
         ...
 
-    def create_power_control(self, cluster: str) -> PowerControl: ...
+    def create_power_control(self, cluster: str) -> PowerControl:
+        """Return the control that drills use on the cluster with this name."""
+        ...
 
     def balancer_checks(self, cluster: str) -> tuple[BalancerCheck, ...]:
         """Return the health checks of the cluster's load balancer, for the audit."""
@@ -43,20 +49,21 @@ class ProviderPlugin(Protocol):
         ...
 
     def rehearsal_arguments(self, mode: str) -> tuple[str, ...]:
-        """Return the drkit command that creates a cluster, loses it and restores it."""
+        """Return the arguments of the drkit command that creates a cluster, loses it and restores it."""
         ...
 
 
 def find_plugin(provider: str | None) -> ProviderPlugin | None:
-    """Return the plugin behind a provider's name, or None for a built-in provider."""
+    """Return the plugin behind a provider's name, or None if the provider is built in or not installed."""
     if provider is None or provider in BUILT_IN_PROVIDERS:
         return None
+
     return installed_plugins().get(provider)
 
 
 @cache
 def installed_plugins() -> dict[str, ProviderPlugin]:
-    """Return the plugins by name."""
+    """Return the plugins by provider name. The first call imports all of them."""
     return {entry.name: entry.load() for entry in entry_points(group=PROVIDER_ENTRY_POINTS)}
 
 

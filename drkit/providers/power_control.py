@@ -1,4 +1,4 @@
-"""The interface through which drills control server power and load balancer targets."""
+"""The interface through which drills control the power of machines and the targets of load balancers."""
 
 from __future__ import annotations
 
@@ -14,15 +14,49 @@ POWER_TIMEOUT_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class BalancerAttachment:
-    """A server's entry as a target of a load balancer."""
+    """A machine's entry as a target of a load balancer.
+
+    Attributes:
+        balancer: the name of the load balancer.
+        target: the entry in the provider's own format, from which the provider can add it again.
+    """
 
     balancer: str
     target: Mapping[str, Any]
 
 
+@dataclass(frozen=True, kw_only=True)
+class BalancerCheck:
+    """The health check of one port of a load balancer.
+
+    Attributes:
+        port: the port that the load balancer listens on.
+        destination: the port of the targets that it forwards to.
+        targets: node names.
+        interval: seconds between two checks.
+        timeout: seconds until a check without an answer fails.
+        retries: the number of consecutive failures that mark a target as unhealthy.
+        proxy: whether PROXY protocol is enabled.
+    """
+
+    balancer: str
+    port: int
+    destination: int
+    targets: tuple[str, ...]
+    interval: float
+    timeout: float
+    retries: float
+    proxy: bool = False
+
+    @property
+    def seconds_to_fail(self) -> float:
+        """The longest time that an unresponsive target stays in use. It takes one check even with ``retries: 0``."""
+        return self.interval * max(1, self.retries) + self.timeout
+
+
 @dataclass(frozen=True)
 class ProviderRevert:
-    """A pending revert: reattach ``attachments``, or power the server on if there are none. Holds no secret."""
+    """A pending revert: reattach ``attachments``, or power the machine on if there are none. Holds no secret."""
 
     server: str
     attachments: tuple[BalancerAttachment, ...] = ()
@@ -53,9 +87,9 @@ class PowerControlSpec:
 
 
 class PowerControl(Protocol):
-    """Control of server power and load balancer targets. All calls are idempotent.
+    """Control of the power of machines and of the targets of load balancers. All calls are idempotent.
 
-    Servers are identified by the provider's names, which equal the node names. Every call raises ``ProviderFailed`` if
+    Machines are identified by the provider's names, which equal the node names. Every call raises ``ProviderFailed`` if
     the provider rejects it or times out.
     """
 
@@ -65,27 +99,27 @@ class PowerControl(Protocol):
         ...
 
     def has_server(self, server: str) -> bool:
-        """Return whether the server exists."""
+        """Return whether the machine exists."""
         ...
 
     def addresses(self, server: str) -> frozenset[str]:
-        """Return the server's addresses and ranges, which distinguish it from others with the same name."""
+        """Return the machine's addresses and ranges, which distinguish it from others with the same name."""
         ...
 
     def is_off(self, server: str) -> bool:
-        """Return whether the server is powered off."""
+        """Return whether the machine is powered off."""
         ...
 
     def power_off(self, server: str) -> None:
-        """Cut the server's power without a shutdown."""
+        """Cut the machine's power without a shutdown."""
         ...
 
     def power_on(self, server: str) -> bool:
-        """Wait for pending power actions, power the server on, and return whether it was off."""
+        """Wait for pending power actions, power the machine on, and return whether it was off."""
         ...
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
-        """Return the load balancer targets that name the server directly, not by label selector."""
+        """Return the load balancer targets that name the machine directly, not by label selector."""
         ...
 
     def detach(self, attachment: BalancerAttachment) -> None:
@@ -97,11 +131,11 @@ class PowerControl(Protocol):
         ...
 
     def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
-        """Return the health of the named servers. Servers that are not targets are omitted."""
+        """Return the health of the named machines. Machines that are not targets are omitted."""
         ...
 
     def health_checks(self, server_names: Collection[str]) -> tuple[BalancerCheck, ...]:
-        """Return the checks of the load balancers that route to any of the named servers."""
+        """Return the checks of the load balancers that route to any of the named machines."""
         ...
 
     def set_health_check(self, check: BalancerCheck) -> None:
@@ -124,36 +158,21 @@ def apply_revert(power: PowerControl, revert: ProviderRevert) -> str:
         ProviderFailed: the revert failed.
     """
     if revert.attachments:
-        current = power.attachments(revert.server)
-        missing = [attachment for attachment in revert.attachments if attachment not in current]
-        for attachment in missing:
-            power.attach(attachment)
-        names = ", ".join(attachment.balancer for attachment in missing)
-        return f"{revert.server} is a target of {names} again" if missing else ""
-    # Do not check the status first: a pending power-off would then leave the server off.
-    return f"{revert.server} is powered on again" if power.power_on(revert.server) else ""
+        return _reattach(power, revert)
+
+    # Do not check the status first: a pending power-off would then leave the machine off.
+    was_off = power.power_on(revert.server)
+    return f"{revert.server} is powered on again" if was_off else ""
 
 
-@dataclass(frozen=True, kw_only=True)
-class BalancerCheck:
-    """The health check of one port of a load balancer.
+def _reattach(power: PowerControl, revert: ProviderRevert) -> str:
+    current = power.attachments(revert.server)
+    missing = [attachment for attachment in revert.attachments if attachment not in current]
+    if not missing:
+        return ""
 
-    Attributes:
-        targets: node names.
-        retries: the number of consecutive failures that mark a target as unhealthy.
-        proxy: whether PROXY protocol is enabled.
-    """
+    for attachment in missing:
+        power.attach(attachment)
 
-    balancer: str
-    port: int
-    destination: int
-    targets: tuple[str, ...]
-    interval: float
-    timeout: float
-    retries: float
-    proxy: bool = False
-
-    @property
-    def seconds_to_fail(self) -> float:
-        """The longest time that an unresponsive target stays in use. It takes one check even with ``retries: 0``."""
-        return self.interval * max(1, self.retries) + self.timeout
+    balancers = ", ".join(attachment.balancer for attachment in missing)
+    return f"{revert.server} is a target of {balancers} again"

@@ -1,18 +1,26 @@
-"""Planning of a restore's resources from the backed-up topology and the target's settings.
+"""Planning of a restore's resources from the backed-up topology and the target's settings. It sends no request.
 
-The topology contains unmodified documents of the Hetzner Cloud API (https://docs.hetzner.cloud/).
+Each new machine is modeled on the Hetzner server that its node ran on: it gets the same type, image, location, labels,
+firewalls and traffic. A setting of the target overrides the recorded one.
+
+The planner reads three parts of the topology, each of which may be missing:
+
+- ``nodes``: the name, labels and addresses of each Kubernetes node.
+- ``hosts``: facts from each machine's operating system, such as its addresses and swap space, by name.
+- ``hetzner``: unmodified documents of the Hetzner Cloud API (https://docs.hetzner.cloud/), by collection.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import ConfigurationError
-from drkit.config.sections import Target
+from drkit.config.sections import Server, Target
 from drkit.providers import naming
 from drkit.providers.base import (
     AGENT,
@@ -25,6 +33,8 @@ from drkit.providers.base import (
     DesiredNetwork,
     DesiredResources,
     DesiredServer,
+    OldResource,
+    OldServer,
     ServerFallback,
     SshKey,
 )
@@ -32,64 +42,32 @@ from drkit.providers.hetzner import firewall_rules, old_servers, project
 from drkit.providers.hetzner.shared_resources import describe_network
 from drkit.providers.plugins import default_balancer, find_plugin
 
+_log = logging.getLogger(__name__)
+
 Raw = Mapping[str, Any]
-
-
-_CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
-"""Hetzner's cloud controller puts this label on the load balancers that it manages."""
+"""A JSON object of the topology."""
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 EXAMPLE_SERVER = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
 """The values that hints suggest for a Hetzner target."""
-_DEFAULTS = {"ssh": ("host", "", "")}
-"""Server type, image and location for providers that offer no choice."""
+
+_CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
+"""Hetzner's cloud controller puts this label on the load balancers that it manages."""
+_IDENTIFYING_COLLECTIONS = ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
+"""The resources by which the old cluster's project is recognized when its machines no longer exist."""
+_WEB_PORTS = (80, 443)
 
 
-def parse_network(raw: Raw) -> DesiredNetwork:
-    """Convert an API document into a desired network."""
-    from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
+class OwnFirewallPlan(NamedTuple):
+    """What drkit's own firewall would cover.
 
-    subnets = map(NetworkSubnet.from_dict, raw.get("subnets", ()))
-    routes = map(NetworkRoute.from_dict, raw.get("routes", ()))
-    return describe_network(raw["name"], raw["ip_range"], list(subnets), list(routes))
+    Attributes:
+        nodes: names of the machines with a public address that inherit no Hetzner firewall from the backup.
+        ports: the ports that are open to everyone, such as ``443/tcp``.
+    """
 
-
-def parse_firewall(raw: Raw) -> DesiredFirewall:
-    """Convert an API document into a desired firewall."""
-    from hcloud.firewalls import FirewallRule  # noqa: PLC0415 - takes 0.3 s to import
-
-    return DesiredFirewall(raw["name"], tuple(FirewallRule.from_dict(rule) for rule in raw.get("rules", ())))
-
-
-def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, ...]) -> DesiredLoadBalancer:
-    """Convert an API document into a desired load balancer with new targets and an optional new location."""
-    selectors = [
-        target["label_selector"]["selector"] for target in raw.get("targets", ()) if "label_selector" in target
-    ]
-    return DesiredLoadBalancer(
-        name=raw["name"],
-        kind=(raw.get("load_balancer_type") or {}).get("name", ""),
-        location=new_location or (raw.get("location") or {}).get("name", ""),
-        algorithm=(raw.get("algorithm") or {}).get("type", "round_robin"),
-        services=tuple(_service_body(service) for service in raw.get("services", ())),
-        targets=targets,
-        selector=selectors[0] if selectors else "",
-        private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
-        public=bool((raw.get("public_net") or {}).get("enabled", True)),
-        managed_by_cluster=_CLOUD_CONTROLLER_LABEL in (raw.get("labels") or {}),
-        ipv6=any(project.target_ipv6(target) for target in raw.get("targets", ())),
-    )
-
-
-def _service_body(raw: Raw) -> Raw:
-    """Return the request that recreates a service. Responses may have a null ``http``, which requests omit."""
-    check = _select_fields(raw["health_check"], "protocol", "port", "interval", "timeout", "retries", "http")
-    service = _select_fields(raw, "protocol", "listen_port", "destination_port", "http")
-    return {**service, "proxyprotocol": bool(raw.get("proxyprotocol")), "health_check": check}
-
-
-def _select_fields(raw: Raw, *keys: str) -> Raw:
-    return {key: raw[key] for key in keys if raw.get(key) is not None}
+    nodes: list[str]
+    ports: list[str]
 
 
 def plan_resources(
@@ -107,302 +85,496 @@ def plan_resources(
     Args:
         topology: the document of the source ``topology``. Empty if the recovery point has none.
         keys: the public keys that may log in. The project's other keys are not added, because access may have been
-            revoked on the servers since.
+            revoked on the machines since.
         section: the target's configuration key for messages, such as ``targets.new-cluster``.
-        replace: whether the new servers take over the old servers' names.
+        replace: whether the new machines take over the old machines' names.
         replaced_nodes: maps machines with new names to the old nodes that they replace.
 
     Raises:
         ConfigurationError: a required setting is ambiguous, or missing from both the target and the backup.
     """
-    desired = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace).plan(keys)
-    # An earlier restore's own firewall has no room for two large clusters, and the old addresses would stay in it.
-    return _copy_firewalls(desired, filter(firewall_rules.is_own_firewall, _naming_old_servers(desired)))
+    planner = _ResourcePlanner(topology, target, restore_id, section, replaced_nodes or {}, replace=replace)
+    desired = planner.plan(keys)
+
+    # The firewall that an earlier restore has created lists every machine of that cluster. It is not shared, because
+    # it has no room for two large clusters, and the old addresses would stay in it.
+    from_earlier_restores = [
+        name for name in _firewalls_naming_old_machines(desired) if firewall_rules.is_own_firewall(name)
+    ]
+    return _with_separate_firewalls(desired, from_earlier_restores)
 
 
-def plan_own_firewall(topology: Raw, target: Target, replaced_nodes: Raw) -> tuple[list[str], list[str]]:
-    """Return the public nodes that the backup has no Hetzner firewall for, and the ports that drkit's own one opens.
+def plan_own_firewall(topology: Raw, target: Target, replaced_nodes: Raw) -> OwnFirewallPlan:
+    """Return which machines need drkit's own firewall, even if the target's ``allow_no_firewall`` turns it off.
 
     Raises:
         ConfigurationError: as ``plan_resources``.
     """
-    planner = _ResourcePlanner(topology, target, "plan", "", replaced_nodes, replace=False)
-    return planner.unprotected_nodes(), planner.public_ports()
+    planner = _ResourcePlanner(
+        topology, target, restore_id="plan", section="", replaced_nodes=replaced_nodes, replace=False
+    )
+    return OwnFirewallPlan(nodes=planner.unprotected_machines(), ports=planner.public_ports())
 
 
 def for_rehearsal(desired: DesiredResources, expires: str) -> DesiredResources:
     """Adapt the resources for a rehearsal, which must take no traffic from the live cluster.
 
-    The load balancer, Floating IPs and volumes are left alone. The old servers' labels are not copied, because a load
-    balancer's selector would match them. A firewall whose rules would change is copied. ``expires`` is in RFC 3339,
-    UTC.
+    The load balancer, Floating IPs and volumes are left alone. The new machines do not inherit the old ones' labels,
+    because a load balancer's selector would match them. Where a firewall's rules would have to change, the rehearsal
+    gets a separate firewall.
+
+    Args:
+        expires: when the rehearsal's resources may be removed (RFC 3339, UTC).
     """
-    desired = _copy_firewalls(desired, _naming_old_servers(desired))
-    servers = tuple(replace(server, labels={naming.NODE_NAME: server.node_name}) for server in desired.servers)
-    return replace(desired, servers=servers, balancer=None, floating_ips=(), volumes=(), expires=expires)
+    desired = _with_separate_firewalls(desired, _firewalls_naming_old_machines(desired))
+    machines = tuple(replace(machine, labels={naming.NODE_NAME: machine.node_name}) for machine in desired.servers)
+
+    return replace(desired, servers=machines, balancer=None, floating_ips=(), volumes=(), expires=expires)
 
 
-def _naming_old_servers(desired: DesiredResources) -> list[str]:
-    old = {address for server in desired.servers for address in server.old_addresses}
-    return [firewall.name for firewall in desired.firewalls if firewall_rules.names_any(firewall.rules, old)]
+def _firewalls_naming_old_machines(desired: DesiredResources) -> list[str]:
+    old_addresses = {address for machine in desired.servers for address in machine.old_addresses}
+    return [firewall.name for firewall in desired.firewalls if firewall_rules.names_any(firewall.rules, old_addresses)]
 
 
-def _copy_firewalls(desired: DesiredResources, originals: Iterable[str]) -> DesiredResources:
-    names = naming.new_names(list(originals), desired.restore_id, replace=False)
-    firewalls = tuple(replace(firewall, name=names.get(firewall.name, firewall.name)) for firewall in desired.firewalls)
-    servers = tuple(
-        replace(server, firewalls=tuple(names.get(name, name) for name in server.firewalls))
-        for server in desired.servers
-    )
-    return replace(desired, servers=servers, firewalls=firewalls)
+def _with_separate_firewalls(desired: DesiredResources, originals: Sequence[str]) -> DesiredResources:
+    """Give these firewalls new names in the plan, so that the restore creates them and leaves the originals alone."""
+    new_names = naming.new_names(originals, desired.restore_id, replace=False)
+    for original, new_name in new_names.items():
+        _log.info("planning firewall %s in place of %s, whose rules name the old machines", new_name, original)
+
+    def renamed(name: str) -> str:
+        return new_names.get(name, name)
+
+    firewalls = [replace(firewall, name=renamed(firewall.name)) for firewall in desired.firewalls]
+    machines = [replace(machine, firewalls=tuple(map(renamed, machine.firewalls))) for machine in desired.servers]
+    return replace(desired, servers=tuple(machines), firewalls=tuple(firewalls))
 
 
 @dataclass(frozen=True)
-class _Node:
-    """A node to restore, with the API document of its old server if the backup has one."""
+class _Machine:
+    """A machine to restore.
+
+    Attributes:
+        old_server: the API document of the Hetzner server that it replaces. Empty if the backup has none.
+    """
 
     name: str
     role: str
-    raw: Raw
+    old_server: Raw
 
     def has_public(self, family: str) -> bool:
-        return not self.raw or bool(fields.at(self.raw, "public_net", family))
+        """Return whether the machine gets a public ``ipv4`` or ``ipv6`` address. By default it gets both."""
+        if not self.old_server:
+            return True
+
+        return bool(fields.at(self.old_server, "public_net", family))
 
     @property
     def is_public(self) -> bool:
         return self.has_public("ipv4") or self.has_public("ipv6")
 
+    def was_among(self, targets: Iterable[Raw]) -> bool:
+        """Return whether one of these load balancer targets selected the old Hetzner server."""
+        if not self.old_server:
+            return False
+
+        return any(project.target_matches(target, self.old_server) for target in targets)
+
+
+class _MachineDefaults(NamedTuple):
+    """A provider's settings for new machines. None means that the target or the backup must have a value."""
+
+    server_type: str | None = None
+    image: str | None = None
+    location: str | None = None
+
 
 class _ResourcePlanner:
+    """Selects the machines to restore, and derives all other resources from them. See ``plan_resources``."""
+
     def __init__(
         self, topology: Raw, target: Target, restore_id: str, section: str, replaced_nodes: Raw, *, replace: bool
     ) -> None:
-        self._replaced_nodes = replaced_nodes
         self._target = target
         self._restore_id = restore_id
         self._section = section
+        self._replaced_nodes = replaced_nodes
         self._replace = replace
         self._provider = target.provider or "hetzner"
+
+        self._old_nodes: Sequence[Raw] = topology.get("nodes") or ()
+        self._machine_facts: Mapping[str, Raw] = topology.get("hosts") or {}
+
         # Hetzner's networks, server types and load balancers do not apply to other providers.
-        self._recorded: Mapping[str, Sequence[Raw]] = (
-            topology.get("hetzner") or {} if self._provider == "hetzner" else {}
-        )
-        self._kube_nodes: Sequence[Raw] = topology.get("nodes") or ()
-        self._hosts: Mapping[str, Raw] = topology.get("hosts") or {}
-        self._nodes = [
-            *self._configured_nodes(target.servers, SERVER),
-            *self._configured_nodes(target.agents, AGENT),
-            *self._configured_nodes(target.etcd, ETCD),
-        ] or self._recorded_nodes()
-        if not self._nodes:
-            raise self._config_error("servers", "the names of the nodes to restore: servers: [k3s-mgr]")
-        names = [node.name for node in self._nodes]
-        if duplicates := sorted({name for name in names if names.count(name) > 1}):
-            raise self._config_error("servers", f"each name once; {', '.join(duplicates)} is listed twice")
-        # Existing SSH hosts keep their names.
+        self._hetzner_resources: Mapping[str, Sequence[Raw]] = {}
+        if self._provider == "hetzner":
+            self._hetzner_resources = topology.get("hetzner") or {}
+
+        self._machines = self._select_machines()
+
+        # The machines of the provider ssh exist already, so they keep their names.
         keep_names = replace or self._provider == "ssh"
-        self._names = naming.new_names(names, restore_id, replace=keep_names)
+        names = [machine.name for machine in self._machines]
+        self._new_names = naming.new_names(names, restore_id, replace=keep_names)
 
     def plan(self, keys: Sequence[str]) -> DesiredResources:
-        servers = [self._server(node) for node in self._nodes]
-        firewalls = [parse_firewall(raw) for raw in self._recorded.get("firewalls", ())]
-        if not self._target.allow_no_firewall and (unprotected := self.unprotected_nodes()):
-            firewalls.append(own := firewall_rules.own_firewall(self._restore_id, self.public_ports()))
-            servers = [replace(new, firewalls=(own.name,)) if new.node_name in unprotected else new for new in servers]
+        machines = {machine.name: self._plan_machine(machine) for machine in self._machines}
+        firewalls = [_parse_firewall(firewall) for firewall in self._recorded("firewalls")]
+
+        needing_firewall = [] if self._target.allow_no_firewall else self.unprotected_machines()
+        if needing_firewall:
+            own_firewall = firewall_rules.own_firewall(self._restore_id, self.public_ports())
+            _log.info("planning firewall %s: %d public machines inherit none", own_firewall.name, len(needing_firewall))
+            firewalls.append(own_firewall)
+            for name in needing_firewall:
+                machines[name] = replace(machines[name], firewalls=(own_firewall.name,))
+
         return DesiredResources(
             restore_id=self._restore_id,
-            servers=tuple(servers),
-            keys=tuple(self._key(number, key) for number, key in enumerate(keys)),
+            servers=tuple(machines.values()),
+            keys=tuple(self._ssh_key(number, key) for number, key in enumerate(keys, start=1)),
             network=self._network(),
             firewalls=tuple(firewalls),
-            placement_groups=tuple(str(group["name"]) for group in self._recorded.get("placement_groups", ())),
+            placement_groups=tuple(str(group["name"]) for group in self._recorded("placement_groups")),
             balancer=self._balancer(),
             floating_ips=tuple(self._floating_ips()),
             alternatives=tuple(
                 ServerFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
             ),
-            old_servers=old_servers.select_old_servers(
-                {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._old_hosts()},
-                {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())},
-            ),
+            old_servers=self._old_machines(),
             replace=self._replace,
-            volumes=tuple(volume["id"] for volume in self._recorded.get("volumes", ())),
-            old_resources=tuple(
-                (collection, resource["id"], str(resource["name"]))
-                for collection in ("networks", "load_balancers", "firewalls", "placement_groups", "ssh_keys")
-                for resource in self._recorded.get(collection, ())
-                if "id" in resource
-            ),
+            volumes=tuple(volume["id"] for volume in self._recorded("volumes")),
+            old_resources=tuple(self._old_resources()),
         )
 
-    def unprotected_nodes(self) -> list[str]:
-        """Return the public nodes that inherit no Hetzner firewall."""
-        nodes = self._nodes if self._provider == "hetzner" else ()
-        return [node.name for node in nodes if node.is_public and not self._firewalls(node)]
+    def unprotected_machines(self) -> list[str]:
+        """Return the names of the public machines that inherit no Hetzner firewall."""
+        if self._provider != "hetzner":
+            return []
+
+        return [machine.name for machine in self._machines if machine.is_public and not self._firewalls(machine)]
 
     def public_ports(self) -> list[str]:
-        """Return the ports for drkit, for the web, for a load balancer without a private network, and the user's."""
-        balancer = self._balancer()
-        services = balancer.services if balancer and not balancer.private else ()
-        balanced = [port for item in services for port in (item["destination_port"], item["health_check"].get("port"))]
-        ports = filter(None, (self._target.ssh.port or SSH_PORT, 80, 443, *balanced))
-        return list(dict.fromkeys((*(f"{port}/tcp" for port in ports), *self._target.open_ports)))
+        """Return the ports for SSH, for the web, for a load balancer without a private network, and the user's."""
+        tcp_ports = [self._target.ssh.port or SSH_PORT, *_WEB_PORTS]
 
-    def _old_hosts(self) -> list[Raw]:
-        """Return the old nodes, and the etcd hosts that are replaced."""
-        names = (self._replaced_nodes.get(node.name) for node in self._nodes if node.role == ETCD)
-        return [*self._kube_nodes, *({"name": name, "addresses": ()} for name in names if name and self._kube_nodes)]
+        balancer = self._balancer()
+        if balancer is not None and not balancer.private:
+            for service in balancer.services:
+                tcp_ports.extend((service["destination_port"], service["health_check"].get("port")))
+
+        ports = [f"{port}/tcp" for port in tcp_ports if port]
+        ports.extend(self._target.open_ports)
+        return list(dict.fromkeys(ports))
+
+    # Which machines are restored, and which ones they replace.
+
+    def _select_machines(self) -> list[_Machine]:
+        """Return the machines that the target lists. If it lists none, return the nodes in the backup."""
+        configured = [
+            *self._configured_machines(self._target.servers, SERVER),
+            *self._configured_machines(self._target.agents, AGENT),
+            *self._configured_machines(self._target.etcd, ETCD),
+        ]
+        machines = configured or self._recorded_machines()
+        if not machines:
+            raise self._config_error("servers", "the names of the nodes to restore: servers: [k3s-mgr]")
+
+        names = [machine.name for machine in machines]
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise self._config_error("servers", f"each name once; {', '.join(duplicates)} is listed twice")
+
+        return machines
+
+    def _configured_machines(self, entries: Iterable[str | Server], role: str) -> list[_Machine]:
+        names = [entry if isinstance(entry, str) else str(entry.name) for entry in entries]
+        return [_Machine(name, role, self._find_old_server(name)) for name in names]
+
+    def _recorded_machines(self) -> list[_Machine]:
+        """Return a machine for each node in the backup, with the k3s servers first."""
+        machines: list[_Machine] = []
+        for node in self._old_nodes:
+            role = SERVER if CONTROL_PLANE in node["labels"] else AGENT
+            machines.append(_Machine(str(node["name"]), role, self._find_old_server(node["name"])))
+
+        return sorted(machines, key=lambda machine: machine.role != SERVER)
+
+    def _find_old_server(self, name: str) -> Raw:
+        """Return the Hetzner server that a machine replaces, matched by name or else by address. Empty if none does."""
+        old_name = self._old_name(name)
+        node: Raw = next((node for node in self._old_nodes if node["name"] == old_name), {"name": old_name})
+        addresses = self._node_addresses(node)
+
+        for server in self._recorded("servers"):
+            if server["name"] == old_name:
+                return server
+
+        # Nodes report their own addresses. A compromised node could report those of another node to get its firewall
+        # rules, so a Hetzner server that has a node's name is never matched by address.
+        node_names = {other["name"] for other in self._old_nodes}
+        for server in self._recorded("servers"):
+            if server["name"] not in node_names and addresses & project.resource_addresses(server):
+                return server
+
+        return {}
+
+    def _old_name(self, name: str) -> str:
+        return self._replaced_nodes.get(name) or name
 
     def _node_addresses(self, node: Raw) -> set[str]:
-        """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""
-        own = inventory.host_addresses(self._hosts.get(str(node["name"])) or {})
-        return {str(address["address"]) for address in node.get("addresses", ())} | own
+        """Return the addresses of the Node object and of its machine. They differ if the cluster uses a VPN."""
+        machine_addresses = self._machine_addresses(str(node["name"]))
+        reported_addresses = {str(address["address"]) for address in node.get("addresses", ())}
+        return reported_addresses | machine_addresses
+
+    def _machine_addresses(self, old_name: str) -> set[str]:
+        return inventory.host_addresses(self._machine_facts.get(old_name) or {})
+
+    def _old_machines(self) -> tuple[OldServer, ...]:
+        """Return the machines to fence: all old nodes, and the members of an external etcd that are replaced."""
+        addresses = {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._old_nodes}
+
+        # Without nodes the addresses stay empty, which selects every Hetzner server in the backup.
+        if self._old_nodes:
+            for member in self._machines_with_role(ETCD):
+                if old_name := self._replaced_nodes.get(member.name):
+                    addresses[old_name] = frozenset(self._machine_addresses(old_name))
+
+        ids = {str(server["name"]): server["id"] for server in self._recorded("servers")}
+        return old_servers.select_old_servers(addresses, ids)
+
+    def _old_resources(self) -> Iterable[OldResource]:
+        for collection in _IDENTIFYING_COLLECTIONS:
+            for resource in self._recorded(collection):
+                if "id" in resource:
+                    yield OldResource(collection, resource["id"], str(resource["name"]))
+
+    # The settings of one machine.
+
+    def _plan_machine(self, machine: _Machine) -> DesiredServer:
+        old_server = machine.old_server
+        defaults = self._machine_defaults()
+
+        recorded_type = fields.text(old_server, "server_type", "name")
+        server_type = self._target.server_type or recorded_type or defaults.server_type
+        location = self._target.location or project.server_location(old_server) or defaults.location
+
+        inherited_labels = naming.without_drkit_labels(old_server.get("labels") or {})
+        old_public_addresses = project.resource_addresses({"public_net": old_server.get("public_net")})
+        facts = self._machine_facts.get(self._old_name(machine.name), {})
+
+        return DesiredServer(
+            name=self._new_names[machine.name],
+            node_name=machine.name,
+            role=machine.role,
+            server_type=self._require_setting("server_type", server_type, machine),
+            image=self._image(machine) if defaults.image is None else defaults.image,
+            location=self._require_setting("location", location, machine),
+            labels={**inherited_labels, naming.NODE_NAME: machine.name},
+            firewalls=self._firewalls(machine) if machine.is_public else (),
+            placement_group=self._placement_group(old_server),
+            public_ipv4=machine.has_public("ipv4"),
+            public_ipv6=machine.has_public("ipv6"),
+            primary_addresses=self._primary_ips(old_server, "server") if self._replace else (),
+            old_addresses=tuple(sorted(old_public_addresses)),
+            swap=facts.get("swap", 0),
+            ssh_port=self._target.ssh.port,
+        )
+
+    def _machine_defaults(self) -> _MachineDefaults:
+        if plugin := find_plugin(self._provider):
+            return _MachineDefaults(*plugin.default_server)
+
+        if self._provider == "ssh":  # existing machines offer no choice
+            return _MachineDefaults(server_type="host", image="", location="")
+
+        return _MachineDefaults()
+
+    def _image(self, machine: _Machine) -> str:
+        recorded = machine.old_server.get("image") or {}
+        # A snapshot has no name, only an id.
+        image = self._target.image or recorded.get("name") or recorded.get("id")
+        return self._require_setting("image", image, machine)
+
+    def _require_setting(self, key: str, value: str | int | None, machine: _Machine) -> str:
+        if value is not None:
+            return str(value)
+
+        unset = [f"{name}: {example}" for name, example in EXAMPLE_SERVER.items() if not getattr(self._target, name)]
+        raise ConfigurationError(
+            f"{self._section}.{key}: expected a value such as {EXAMPLE_SERVER[key]}:"
+            f" the backup has none for {machine.name}",
+            f"for example, add to {self._section}: {{{', '.join(unset)}}}",
+        )
+
+    def _firewalls(self, machine: _Machine) -> tuple[str, ...]:
+        """Return the names of the firewalls that a machine inherits."""
+        if machine.old_server:
+            return tuple(self._applied_firewalls(machine.old_server))
+
+        # An additional machine gets the firewalls of a peer, preferably of one with the same role.
+        same_role = [peer.old_server for peer in self._machines_with_role(machine.role)]
+        for server in (*same_role, *self._recorded("servers")):
+            if firewalls := tuple(self._applied_firewalls(server)):
+                return firewalls
+
+        return ()
+
+    def _applied_firewalls(self, old_server: Raw) -> Iterable[str]:
+        if not old_server:
+            return
+
+        for firewall in self._recorded("firewalls"):
+            if any(project.target_matches(target, old_server) for target in firewall.get("applied_to", ())):
+                yield str(firewall["name"])
+
+    def _placement_group(self, old_server: Raw) -> str | None:
+        if not old_server:
+            return None
+
+        for group in self._recorded("placement_groups"):
+            if old_server["id"] in group.get("servers", ()):
+                return str(group["name"])
+
+        return None
+
+    def _primary_ips(self, owner: Raw, kind: str) -> tuple[str, ...]:
+        """Return the names of the Primary IPs that outlive their owner, a ``server`` or ``load_balancer``."""
+        if not owner:
+            return ()
+
+        return tuple(
+            str(address["name"])
+            for address in self._recorded("primary_ips")
+            if project.assignee(address, kind) == owner["id"] and not address.get("auto_delete")
+        )
+
+    # The resources that the machines share.
+
+    def _ssh_key(self, number: int, key: str) -> SshKey:
+        """Name the first key ``drkit-3fa9c2``, the second one ``drkit-3fa9c2-2``, and so on."""
+        name = f"drkit-{naming.short_id(self._restore_id)}"
+        if number > 1:
+            name += f"-{number}"
+
+        without_comment = " ".join(key.split()[:2])
+        return SshKey(name, without_comment)
+
+    def _network(self) -> DesiredNetwork | None:
+        if self._provider != "hetzner":
+            return None
+
+        name = self._target.network
+        recorded = self._choose_recorded("networks", name, setting="network")
+        if recorded is not None:
+            return _parse_network(recorded)
+
+        if name is None:
+            return None
+        return DesiredNetwork(name)
+
+    def _balancer(self) -> DesiredLoadBalancer | None:
+        name = self._target.load_balancer or default_balancer(self._provider)
+        recorded = self._choose_recorded("load_balancers", name, setting="load_balancer")
+        if recorded is not None:
+            targets = self._balancer_targets(recorded.get("targets", ()))
+            balancer = _parse_load_balancer(recorded, self._target.location, targets)
+            return replace(balancer, primary_addresses=self._primary_ips(recorded, "load_balancer"))
+
+        if name is None:
+            return None
+        return DesiredLoadBalancer(name, targets=self._balancer_targets(old_targets=()))
+
+    def _choose_recorded(self, collection: str, name: str | None, *, setting: str) -> Raw | None:
+        """Return the recorded resource with this name, or the only one if no name is given. None if there is none.
+
+        Raises:
+            ConfigurationError: there are several, so the target's ``setting`` must name one.
+        """
+        resources = self._recorded(collection)
+        if name is not None:
+            resources = [resource for resource in resources if resource["name"] == name]
+        elif len(resources) > 1:
+            names = sorted(resource["name"] for resource in resources)
+            raise self._config_error(setting, f"one of {', '.join(names)}")
+
+        return resources[0] if resources else None
+
+    def _balancer_targets(self, old_targets: Sequence[Raw]) -> tuple[str, ...]:
+        """Return the names of the old targets' replacements. Fall back to all k3s agents, then to all k3s servers."""
+        replacements = [machine for machine in self._machines if machine.was_among(old_targets)]
+        targets = replacements or self._machines_with_role(AGENT) or self._machines_with_role(SERVER)
+        return tuple(self._new_names[machine.name] for machine in targets)
+
+    def _floating_ips(self) -> Iterable[DesiredFloatingIp]:
+        by_old_id = {machine.old_server["id"]: machine for machine in self._machines if machine.old_server}
+
+        for address in self._recorded("floating_ips"):
+            machine = by_old_id.get(address.get("server"))
+            if machine is not None:
+                yield DesiredFloatingIp(str(address["name"]), self._new_names[machine.name])
+
+    # Helpers of all parts.
+
+    def _recorded(self, collection: str) -> Sequence[Raw]:
+        return self._hetzner_resources.get(collection, ())
+
+    def _machines_with_role(self, role: str) -> list[_Machine]:
+        return [machine for machine in self._machines if machine.role == role]
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
 
-    def _not_recorded_error(self, key: str, node: _Node) -> ConfigurationError:
-        unset = [f"{name}: {value}" for name, value in EXAMPLE_SERVER.items() if not getattr(self._target, name)]
-        return ConfigurationError(
-            f"{self._section}.{key}: expected a value such as {EXAMPLE_SERVER[key]}:"
-            f" the backup has none for {node.name}",
-            f"for example, add to {self._section}: {{{', '.join(unset)}}}",
-        )
 
-    def _configured_nodes(self, entries: Iterable[Any], role: str) -> list[_Node]:
-        names = [entry if isinstance(entry, str) else str(entry.name) for entry in entries]
-        return [_Node(name, role, self._find_old_server(name)) for name in names]
+def _parse_network(network: Raw) -> DesiredNetwork:
+    from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
 
-    def _recorded_nodes(self) -> list[_Node]:
-        recorded = [
-            _Node(
-                str(node["name"]),
-                SERVER if CONTROL_PLANE in node["labels"] else AGENT,
-                self._find_old_server(node["name"]),
-            )
-            for node in self._kube_nodes
-        ]
-        return sorted(recorded, key=lambda node: node.role != SERVER)
+    subnets = [NetworkSubnet.from_dict(subnet) for subnet in network.get("subnets", ())]
+    routes = [NetworkRoute.from_dict(route) for route in network.get("routes", ())]
+    return describe_network(network["name"], network["ip_range"], subnets, routes)
 
-    def _find_old_server(self, name: str) -> Raw:
-        """Return the old server of a node, matched by name or else by address.
 
-        Nodes report their own addresses. With another node's server, a compromised one would get its firewall rules.
-        """
-        name = self._replaced_nodes.get(name) or name
-        servers = self._recorded.get("servers", ())
-        node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
-        own = self._node_addresses(node)
-        taken = {node["name"] for node in self._kube_nodes}
-        unnamed = (server for server in servers if server["name"] not in taken)
-        by_address = (server for server in unnamed if own & project.resource_addresses(server))
-        by_name = (server for server in servers if server["name"] == name)
-        return next(by_name, None) or next(by_address, None) or {}
+def _parse_firewall(firewall: Raw) -> DesiredFirewall:
+    from hcloud.firewalls import FirewallRule  # noqa: PLC0415 - takes 0.3 s to import
 
-    def _server(self, node: _Node) -> DesiredServer:
-        raw = node.raw
-        target = self._target
-        plugin = find_plugin(self._provider)
-        kind, image, location = plugin.default_server if plugin else _DEFAULTS.get(self._provider, (None, None, None))
-        return DesiredServer(
-            name=self._names[node.name],
-            node_name=node.name,
-            role=node.role,
-            server_type=self._resolve_setting(
-                "server_type", node, target.server_type, fields.text(raw, "server_type", "name"), kind
-            ),
-            image=self._image(node) if image is None else image,
-            location=self._resolve_setting("location", node, target.location, project.server_location(raw), location),
-            labels={**naming.without_drkit_labels(raw.get("labels") or {}), naming.NODE_NAME: node.name},
-            firewalls=self._firewalls(node) if node.is_public else (),
-            placement_group=self._placement_group(raw),
-            public_ipv4=node.has_public("ipv4"),
-            public_ipv6=node.has_public("ipv6"),
-            primary_addresses=tuple(self._primary_ips(raw, "server")) if self._replace else (),
-            old_addresses=tuple(sorted(project.resource_addresses({"public_net": raw.get("public_net")}))),
-            swap=self._hosts.get(self._replaced_nodes.get(node.name) or node.name, {}).get("swap", 0),
-            ssh_port=target.ssh.port,
-        )
+    rules = tuple(FirewallRule.from_dict(rule) for rule in firewall.get("rules", ()))
+    return DesiredFirewall(firewall["name"], rules)
 
-    def _resolve_setting(
-        self, key: str, node: _Node, configured: str | None, recorded: str, default: str | None
-    ) -> str:
-        value = configured or recorded or default
-        if value is None:
-            raise self._not_recorded_error(key, node)
-        return str(value)
 
-    def _image(self, node: _Node) -> str:
-        recorded = node.raw.get("image") or {}
-        # A snapshot has no name, only an id.
-        value = self._target.image or recorded.get("name") or recorded.get("id")
-        if value is None:
-            raise self._not_recorded_error("image", node)
-        return str(value)
+def _parse_load_balancer(balancer: Raw, new_location: str | None, targets: tuple[str, ...]) -> DesiredLoadBalancer:
+    """Convert an API document into a desired load balancer with new targets and an optional new location."""
+    old_targets = balancer.get("targets", ())
+    selectors = [target["label_selector"]["selector"] for target in old_targets if "label_selector" in target]
 
-    def _firewalls(self, node: _Node) -> tuple[str, ...]:
-        """Return the firewalls of the node's old server. An additional node gets a peer's, preferably of its role."""
-        if node.raw:
-            return tuple(self._applied_firewalls(node.raw))
-        peers = [peer.raw for peer in self._nodes if peer.role == node.role]
-        candidates = (tuple(self._applied_firewalls(raw)) for raw in (*peers, *self._recorded.get("servers", ())))
-        return next(filter(None, candidates), ())
+    balancer_type = balancer.get("load_balancer_type") or {}
+    old_location = balancer.get("location") or {}
+    algorithm = balancer.get("algorithm") or {}
+    public_net = balancer.get("public_net") or {}
+    labels = balancer.get("labels") or {}
 
-    def _applied_firewalls(self, raw: Raw) -> Iterable[str]:
-        for firewall in self._recorded.get("firewalls", ()) if raw else ():
-            if any(project.target_matches(resource, raw) for resource in firewall.get("applied_to", ())):
-                yield str(firewall["name"])
+    return DesiredLoadBalancer(
+        name=balancer["name"],
+        kind=balancer_type.get("name", ""),
+        location=new_location or old_location.get("name", ""),
+        algorithm=algorithm.get("type", "round_robin"),
+        services=tuple(_service_body(service) for service in balancer.get("services", ())),
+        targets=targets,
+        selector=selectors[0] if selectors else "",
+        private=any(target.get("use_private_ip") for target in old_targets),
+        public=bool(public_net.get("enabled", True)),
+        managed_by_cluster=_CLOUD_CONTROLLER_LABEL in labels,
+        ipv6=any(project.target_ipv6(target) for target in old_targets),
+    )
 
-    def _placement_group(self, raw: Raw) -> str | None:
-        groups = self._recorded.get("placement_groups", ()) if raw else ()
-        return next((str(group["name"]) for group in groups if raw["id"] in group.get("servers", ())), None)
 
-    def _primary_ips(self, raw: Raw, kind: str) -> Iterable[str]:
-        for address in self._recorded.get("primary_ips", ()) if raw else ():
-            if project.assignee(address, kind) == raw["id"] and not address.get("auto_delete"):
-                yield str(address["name"])
+def _service_body(service: Raw) -> Raw:
+    """Return the request that recreates a service. Responses may have a null ``http``, which requests omit."""
+    check = _non_null_fields(service["health_check"], "protocol", "port", "interval", "timeout", "retries", "http")
+    forwarding = _non_null_fields(service, "protocol", "listen_port", "destination_port", "http")
+    return {**forwarding, "proxyprotocol": bool(service.get("proxyprotocol")), "health_check": check}
 
-    def _key(self, number: int, key: str) -> SshKey:
-        suffix = f"-{number + 1}" if number else ""
-        return SshKey(f"drkit-{naming.short_id(self._restore_id)}{suffix}", " ".join(key.split()[:2]))
 
-    def _network(self) -> DesiredNetwork | None:
-        recorded = self._recorded.get("networks", ())
-        if self._provider != "hetzner":
-            return None
-        if (name := self._target.network) is not None:
-            recorded = [raw for raw in recorded if raw["name"] == name]
-            return parse_network(recorded[0]) if recorded else DesiredNetwork(name)
-        if len(recorded) > 1:
-            raise self._config_error("network", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
-        return parse_network(recorded[0]) if recorded else None
-
-    def _balancer(self) -> DesiredLoadBalancer | None:
-        recorded = self._recorded.get("load_balancers", ())
-        name = self._target.load_balancer or default_balancer(self._provider)
-        if name is not None:
-            recorded = [raw for raw in recorded if raw["name"] == name]
-        elif len(recorded) > 1:
-            raise self._config_error("load_balancer", f"one of {', '.join(sorted(raw['name'] for raw in recorded))}")
-        if not recorded:
-            return None if name is None else DesiredLoadBalancer(name, targets=self._balancer_targets({}))
-        balancer = parse_load_balancer(recorded[0], self._target.location, self._balancer_targets(recorded[0]))
-        return replace(balancer, primary_addresses=tuple(self._primary_ips(recorded[0], "load_balancer")))
-
-    def _balancer_targets(self, raw: Raw) -> tuple[str, ...]:
-        """Return the replacements of the old targets. Fall back to all agents, then to all servers."""
-        targets = raw.get("targets", ())
-        matched = [
-            node
-            for node in self._nodes
-            if node.raw and any(project.target_matches(target, node.raw) for target in targets)
-        ]
-        default = [node for node in self._nodes if node.role == AGENT]
-        default = default or [node for node in self._nodes if node.role == SERVER]
-        return tuple(self._names[node.name] for node in matched or default)
-
-    def _floating_ips(self) -> Iterable[DesiredFloatingIp]:
-        by_id = {node.raw["id"]: node for node in self._nodes if node.raw}
-        for address in self._recorded.get("floating_ips", ()):
-            if address.get("server") in by_id:
-                yield DesiredFloatingIp(str(address["name"]), self._names[by_id[address["server"]].name])
+def _non_null_fields(document: Raw, *keys: str) -> Raw:
+    return {key: document[key] for key in keys if document.get(key) is not None}

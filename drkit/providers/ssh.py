@@ -1,4 +1,7 @@
-"""The ``ssh`` provider: existing servers, given by address. The user manages everything else."""
+"""The ``ssh`` provider: existing machines, given by address. The user manages everything else."""
+
+# This provider has nothing to do for most methods of the interface, so they ignore their arguments.
+# ruff: noqa: ARG002
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class SshProvider:
     Host keys come from the user's known_hosts, because there is no other trusted channel.
 
     Args:
-        addresses: the address of each server, by its name in the target.
+        addresses: the address of each machine, by its name in the target.
     """
 
     name = "ssh"
@@ -35,66 +38,74 @@ class SshProvider:
         self._addresses = addresses
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
-        missing = [server.node_name for server in desired.servers if not self._addresses.get(server.node_name)]
+        """Require a separate address for each machine, and no load balancer. There are never warnings."""
+        missing = [machine.node_name for machine in desired.servers if not self._addresses.get(machine.node_name)]
         if missing:
             raise PreflightFailed(
                 f"no address configured for {', '.join(missing)}",
                 "set an address for each server of the target: servers: [{name: s1, address: 198.51.100.7}]",
             )
-        addresses = [self._addresses[server.node_name] for server in desired.servers]
+
+        addresses = [self._addresses[machine.node_name] for machine in desired.servers]
         if len(set(addresses)) != len(addresses):
             raise PreflightFailed("two servers of the target have the same address", "give each server its own address")
+
         if desired.balancer is not None:
             raise PreflightFailed(
                 f"the provider ssh has no load balancer {desired.balancer.name}",
                 "remove load_balancer from the target, and route traffic to the servers by hand",
             )
+
         return ()
 
-    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:  # noqa: ARG002 - nothing is created
+    def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         return ()
 
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
-        spec = desired.server(name)
-        address = self._addresses.get(spec.node_name)
+        machine = desired.server(name)
+        address = self._addresses.get(machine.node_name)
         if not address:
-            raise PreflightFailed(f"no address configured for {spec.node_name}")
-        return ProvisionedServer(name=name, node_name=spec.node_name, address=address, public=(address,))
+            raise PreflightFailed(f"no address configured for {machine.node_name}")
+
+        return ProvisionedServer(name=name, node_name=machine.node_name, address=address, public=(address,))
 
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
-        return frozenset(filter(None, (self._addresses.get(server.node_name) for server in desired.servers)))
+        addresses = [self._addresses.get(machine.node_name) for machine in desired.servers]
+        return frozenset(address for address in addresses if address)
 
-    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:  # noqa: ARG002 - it creates no server
+    def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
+        """Return nothing: a restore creates no machines here."""
         return {}
 
-    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:  # noqa: ARG002 - known_hosts is the user's
+    def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
+        """Store nothing: known_hosts belongs to the user."""
         return server
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        """Report every old server as possibly running, because its state is unknown."""
-        return tuple(OldServerStatus(server.name, off=False) for server in desired.old_servers)
+        """Report every old machine as possibly running, because its state is unknown."""
+        return tuple(OldServerStatus(machine.name, off=False) for machine in desired.old_servers)
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
         """Do nothing: this provider has no volumes."""
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        """Report the status only. This provider cannot power servers off."""
+        """Report the status only. This provider cannot power machines off."""
         return self.old_server_statuses(desired)
 
-    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:  # noqa: ARG002 - there is no load balancer
+    def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
         return None
 
-    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:  # noqa: ARG002 - there is no load balancer
+    def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
         return ()
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
         raise PreflightFailed(f"{name} {kind} cannot be read from here", _MANUAL_DNS_HINT)
 
-    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:  # noqa: ARG002 - DNS is not managed
+    def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
         raise PreflightFailed(f"{record.name} {record.kind} cannot be changed from here", _MANUAL_DNS_HINT)
 
-    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:  # noqa: ARG002 - nothing was created
+    def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
         return ()
 
-    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:  # noqa: ARG002 - nothing was created
+    def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
         return ()

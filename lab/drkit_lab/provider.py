@@ -85,7 +85,7 @@ class LabProvider:
             if desired.balancer is not None and desired.balancer.name != balancer:
                 problems.append(f"load balancer {desired.balancer.name}: the lab only has {balancer}")
             if problems:
-                raise PreflightFailed("\n".join([f"lab {self._name}:", *problems]), "see clusters in drkit.yaml")
+                raise PreflightFailed("\n".join([f"lab {self._name}:", *problems]), "see targets in drkit.yaml")
             counts = {role: sum(server.role == role for server in desired.servers) for role in (SERVER, AGENT)}
             check_inotify(LabSpec(self._name, max(1, counts[SERVER]), counts[AGENT]))
             return ()
