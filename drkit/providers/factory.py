@@ -14,7 +14,6 @@ from drkit.providers.power_control import PowerControl, PowerControlSpec
 from drkit.providers.ssh import SshProvider
 
 
-
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
     """Return the provider of the target ``targets.NAME``, without querying it.
 

@@ -1,5 +1,9 @@
 """A Hetzner Cloud API client on top of ``hcloud`` that retries transient errors and waits for actions.
 
+Most requests that change something return an *action*, a task that Hetzner finishes in the background. A request is
+also retried if only its response was lost, so it may arrive twice. An error such as "already exists" or "not found" can
+therefore mean success: see ``HetznerApi.create`` and ``IgnoredErrors``.
+
 ``HetznerApi.client`` gives hcloud's models. Raw documents serve only for backups, and where the models drop a field
 that drkit needs: the IPv6 address of a load balancer target, the ``assignee`` of a volume, ``deleted`` of an image.
 See https://docs.hetzner.cloud/ for errors, actions and labels.
@@ -19,10 +23,7 @@ from drkit.common import progress
 from drkit.common.certificate_authorities import certificate_hint, find_certificate_error
 from drkit.common.errors import ProviderFailed
 from drkit.common.progress import Reporter
-from drkit.common.retries import (
-    Backoff,
-    retry,
-)
+from drkit.common.retries import Backoff, retry
 from drkit.common.waiting import NotReady, poll, wait_for
 from drkit.providers import naming
 from drkit.providers.hetzner.action_poller import ActionPoller
@@ -32,19 +33,29 @@ if TYPE_CHECKING:
     from hcloud.actions import BoundAction
 
 
+_log = logging.getLogger(__name__)
+
 RawResource = dict[str, Any]
 """A resource as returned by the API."""
 
+# Error codes of the API, as in ProviderFailed.code.
 NOT_FOUND = "not_found"
 NOT_UNIQUE = "uniqueness_error"
 IN_USE = "resource_in_use"
 SOLD_OUT = frozenset({"resource_unavailable", "placement_error"})
 """Error codes for a server type that is currently out of stock in a location."""
 LIMIT_EXCEEDED = "resource_limit_exceeded"
+
 _TRANSIENT_CODES = frozenset(
     {
-        *("locked", "conflict", "rate_limit_exceeded", "timeout"),
-        *("unavailable", "robot_unavailable", "server_error", "bad_gateway"),
+        "locked",
+        "conflict",
+        "rate_limit_exceeded",
+        "timeout",
+        "unavailable",
+        "robot_unavailable",
+        "server_error",
+        "bad_gateway",
     }
 )
 _TRANSIENT_STATUSES = frozenset({408, 429, *range(500, 600)})
@@ -64,6 +75,8 @@ _KIND_NAMES = {
 }
 """The nouns by the class name of hcloud's client."""
 _CREATED_BY_ACTIONS = frozenset({"server", "load balancer", "firewall"})
+"""The kinds of resources whose creation may continue after the response."""
+
 _PER_PAGE = 50
 _ACTIONS_PER_REQUEST = 25
 """As many as fit on the one page that the API returns."""
@@ -71,6 +84,7 @@ _MAX_PAGES = 1000
 _REQUEST_SECONDS = 30.0
 _MAX_BACKOFF_SECONDS = 15.0
 _POLLS_PER_REPORT = 15
+"""The progress of a running action is shown after this many polls."""
 
 _HINTS = {
     "unauthorized": "the token is wrong or was revoked: create one in the project (Security, API tokens)",
@@ -105,28 +119,43 @@ class ResourceClient(Protocol[_Model_co]):
 
 
 def find_by_name(resources: ResourceClient[_Model_co], name: str) -> _Model_co | None:
-    """Return the resource with exactly this name. hcloud's ``get_by_name`` trusts the API's filter."""
-    return next((resource for resource in resources.get_all(name=name) if resource.name == name), None)  # type: ignore[attr-defined]
+    """Return the resource with exactly this name, or None. hcloud's ``get_by_name`` would trust the API's filter."""
+    for resource in resources.get_all(name=name):
+        if resource.name == name:  # type: ignore[attr-defined]
+            return resource
+
+    return None
 
 
 def find_by_id(resources: ResourceClient[_Model_co], resource_id: int) -> _Model_co | None:
     """Return a resource, or None if it does not exist."""
     with IgnoredErrors(NOT_FOUND):
         return resources.get_by_id(resource_id)
+
     return None
 
 
 def require_resource(resources: ResourceClient[_Model_co], name: str) -> _Model_co:
-    """Return the named resource. Raises ``ProviderFailed`` if it no longer exists."""
+    """Return a resource that the restore has created or adopted before.
+
+    Raises:
+        ProviderFailed: the resource no longer exists.
+    """
     resource = find_by_name(resources, name)
     if resource is None:
         raise ProviderFailed(f"the {kind_name(resources)} {name} no longer exists", "use --resume to recreate it")
+
     return resource
 
 
 def kind_name(resources: ResourceClient[object]) -> str:
     """Return the noun for one of the resources, such as ``load balancer``."""
     return _KIND_NAMES[type(resources).__name__]
+
+
+def id_of(resource: Any) -> int:
+    """Return a resource's id, which hcloud declares as optional."""
+    return int(resource.id)
 
 
 def labels_of(resource: HetznerResource) -> dict[str, str]:
@@ -164,6 +193,7 @@ class HetznerApi:
         self._token = token
         self._endpoint = endpoint
         self._storage_boxes = storage_boxes
+
         self._clients = threading.local()
         self._poller = ActionPoller(self._fetch_actions, pause)
 
@@ -172,32 +202,33 @@ class HetznerApi:
         """This thread's client: HTTP sessions are not thread-safe. Its requests raise ``ProviderFailed``."""
         client: hcloud.Client | None = getattr(self._clients, "client", None)
         if client is None:
-            import hcloud  # noqa: PLC0415 - takes 0.3 s to import
+            client = self._create_client()
+            self._clients.client = client
 
-            client = self._clients.client = hcloud.Client(
-                self._token,
-                self._endpoint,
-                api_endpoint_hetzner=self._endpoint,
-                application_name="drkit",
-                timeout=_REQUEST_SECONDS,
-            )
-            # hcloud retries neither a lost connection nor a locked resource, and has no option for that.
-            for transport in (client._client, client._client_hetzner):  # noqa: SLF001
-                transport.request = partial(self._retry, transport.request)  # type: ignore[method-assign]
         return client
 
     def list_raw(self, collection: str, **params: str) -> list[RawResource]:
-        """Return the unmodified documents of a collection, such as ``servers`` or ``zones/42/rrsets``."""
+        """Return the unmodified documents on all pages of a collection, such as ``servers`` or ``zones/42/rrsets``.
+
+        Args:
+            params: the API's filters, such as ``label_selector``.
+
+        Raises:
+            ProviderFailed: a request failed, or the pages do not end.
+        """
         path = f"/{collection}"
-        key = collection.rpartition("/")[2]
+        key = collection.rsplit("/", maxsplit=1)[-1]  # a response lists the documents under the last part of the path
+
         resources: list[RawResource] = []
         page: int | None = 1
         for _ in range(_MAX_PAGES):
             response = self.client.request("GET", path, params={**params, "page": page, "per_page": _PER_PAGE})
             resources += response[key]
+
             page = response["meta"]["pagination"]["next_page"]
             if page is None:
                 return resources
+
         raise ProviderFailed(f"Hetzner's API has more than {_MAX_PAGES} pages of {key}")
 
     def create(
@@ -214,86 +245,134 @@ class HetznerApi:
         try:
             return _started_actions(send())
         except ProviderFailed as error:
-            existing = find_by_name(resources, name) if error.code == NOT_UNIQUE else None
+            if error.code != NOT_UNIQUE:
+                raise
+
+            existing = find_by_name(resources, name)
             if existing is None or existing.labels != labels:
                 raise
-        return existing.get_actions(status=["running"]) if kind_name(resources) in _CREATED_BY_ACTIONS else []
+
+        kind = kind_name(resources)
+        _log.info("%s %s counts as created: it exists with the requested labels", kind, name)
+        return existing.get_actions(status=["running"]) if kind in _CREATED_BY_ACTIONS else []
 
     def run_action(self, start: Callable[[], BoundAction], *, ignore: Iterable[str] = ()) -> None:
-        """Start an action and wait for it. The error codes in ``ignore`` mean that it has already been done."""
+        """Start an action and wait for it.
+
+        Args:
+            ignore: the error codes with which the API refuses to start the action because its work is already done.
+        """
         actions = []
         with IgnoredErrors(*ignore):
             actions.append(start())
+
         self.wait_for_actions(actions)
 
     def post_raw(self, path: str, body: Mapping[str, Any]) -> BoundAction:
         """Send a request that hcloud's models cannot express, and return the action that it starts."""
-        from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
+        from hcloud.actions import BoundAction  # noqa: PLC0415 - takes 0.3 s to import
 
-        return BoundAction(self.client.actions, self.client.request("POST", path, json=dict(body))["action"])
+        response = self.client.request("POST", path, json=dict(body))
+        return BoundAction(self.client.actions, response["action"])
 
     def delete(self, resource: HetznerResource) -> bool:
-        """Delete a resource, wait for the deletion, and return whether the resource existed."""
+        """Delete a resource, wait for the deletion, and return whether the resource existed.
+
+        Raises:
+            ProviderFailed: the deletion failed, or the resource is still in use after the timeout.
+        """
 
         def attempt() -> bool:
             try:
                 response = resource.delete()
             except ProviderFailed as error:
-                if error.code == IN_USE:  # by a resource whose deletion may still be in progress
+                if error.code == IN_USE:
+                    # The deletion of the resource that uses this one may still be in progress.
                     raise NotReady(error.message) from error
                 if error.code == NOT_FOUND:
                     return False
                 raise
+
             self.wait_for_actions(_started_actions(response))
             return True
 
-        in_use = partial(ProviderFailed, code=IN_USE)
-        return wait_for("a deletion", attempt, seconds=self.timeout, interval=self.pause, error=in_use)
+        still_in_use = partial(ProviderFailed, code=IN_USE)
+        return wait_for("a deletion", attempt, seconds=self.timeout, interval=self.pause, error=still_in_use)
 
     def wait_for_actions(self, actions: Iterable[BoundAction]) -> None:
-        """Wait for actions to finish.
+        """Wait until all actions have finished, or one has failed.
 
         Raises:
             ProviderFailed: an action timed out, or failed with the error's ``code``.
         """
         actions = list(actions)
-        running = {action.id: action for action in actions if action.status == "running"}
+        running = _with_status(actions, "running")
         deadline = time.monotonic() + self.timeout
         polls = 0
-        with self._poller.watching(running):
-            while not (failed := [action for action in actions if action.status == "error"]) and running:
-                self._poller.poll()
-                actions = [self._poller.latest(action) for action in actions]
-                running = {action.id: action for action in actions if action.status == "running"}
-                polls += 1
-                for action in list(running.values())[:1]:
-                    self._report_wait(action, is_late=time.monotonic() > deadline, polls=polls)
-        for action in failed:
-            code, message = (action.error["code"], action.error["message"]) if action.error else ("", "no reason given")
-            raise ProviderFailed(f"Hetzner: {action.command} failed: {message} ({code})", code=code)
 
-    def _report_wait(self, action: BoundAction, *, is_late: bool, polls: int) -> None:
-        if is_late:
+        with self._poller.watching(action.id for action in running):
+            while running and not _with_status(actions, "error"):
+                self._poller.poll()
+                polls += 1
+
+                actions = [self._poller.latest(action) for action in actions]
+                running = _with_status(actions, "running")
+                if running:
+                    self._check_progress(running[0], deadline=deadline, polls=polls)
+
+        if failed := _with_status(actions, "error"):
+            raise _convert_failed_action(failed[0])
+
+    def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
+        """Poll until ``condition`` is true.
+
+        Raises:
+            ProviderFailed: the timeout has passed. The message states ``problem``, such as "k3s-w1 is not running".
+        """
+        if not poll(condition, seconds=self.timeout, interval=self.pause):
+            raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
+
+    def _check_progress(self, action: BoundAction, *, deadline: float, polls: int) -> None:
+        """Give up on a running action after the deadline. Until then, show its progress from time to time."""
+        if time.monotonic() > deadline:
             raise ProviderFailed(
                 f"Hetzner: {action.command} is still running after {self.timeout:.0f} s ({action.progress} %)",
                 "see status.hetzner.com; continue with --resume",
             )
+
         if polls % _POLLS_PER_REPORT == 0:
             self.reporter.note(f"Hetzner: {action.command}: {action.progress} %")
 
     def _fetch_actions(self, ids: Sequence[int]) -> list[BoundAction]:
-        from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
+        from hcloud.actions import BoundAction  # noqa: PLC0415 - takes 0.3 s to import
 
         if self._storage_boxes:  # that API cannot list actions by id
             return [self.client.storage_boxes.actions.get_by_id(action_id) for action_id in ids]
-        batches = (ids[start : start + _ACTIONS_PER_REQUEST] for start in range(0, len(ids), _ACTIONS_PER_REQUEST))
-        responses = (self.client.request("GET", "/actions", params={"id": batch}) for batch in batches)
-        return [BoundAction(self.client.actions, raw) for response in responses for raw in response["actions"]]
 
-    def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
-        """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
-        if not poll(condition, seconds=self.timeout, interval=self.pause):
-            raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
+        actions: list[BoundAction] = []
+        for start in range(0, len(ids), _ACTIONS_PER_REQUEST):
+            batch = ids[start : start + _ACTIONS_PER_REQUEST]
+            response = self.client.request("GET", "/actions", params={"id": batch})
+            actions.extend(BoundAction(self.client.actions, document) for document in response["actions"])
+
+        return actions
+
+    def _create_client(self) -> hcloud.Client:
+        import hcloud  # noqa: PLC0415 - takes 0.3 s to import
+
+        client = hcloud.Client(
+            self._token,
+            self._endpoint,
+            api_endpoint_hetzner=self._endpoint,
+            application_name="drkit",
+            timeout=_REQUEST_SECONDS,
+        )
+
+        # hcloud retries neither a lost connection nor a locked resource, and has no option for that.
+        for transport in (client._client, client._client_hetzner):  # noqa: SLF001
+            transport.request = partial(self._retry, transport.request)  # type: ignore[method-assign]
+
+        return client
 
     def _retry(self, send: Callable[..., RawResource], method: str, url: str, **options: Any) -> RawResource:
         """Send a request, retrying with backoff while the API is busy or unreachable."""
@@ -302,7 +381,7 @@ class HetznerApi:
 
         def attempt() -> RawResource:
             try:
-                with progress.log_duration(logging.getLogger(__name__), f"Hetzner: {method} {url}"):
+                with progress.log_duration(_log, f"Hetzner: {method} {url}"):
                     return send(method, url, **options)
             except APIException as error:
                 refusal = _convert_api_error(error, f"{method} {url}")
@@ -324,24 +403,41 @@ def _started_actions(response: object) -> list[BoundAction]:
     """Return the actions in a result of hcloud, which is an action, a response with actions, or neither."""
     from hcloud.actions import BoundAction  # noqa: PLC0415 - takes 0.3 s to import
 
-    lists = (*getattr(response, "actions", ()), *getattr(response, "next_actions", ()))
-    return [item for item in (response, getattr(response, "action", None), *lists) if isinstance(item, BoundAction)]
+    candidates = [
+        response,
+        getattr(response, "action", None),
+        *getattr(response, "actions", ()),
+        *getattr(response, "next_actions", ()),
+    ]
+    return [candidate for candidate in candidates if isinstance(candidate, BoundAction)]
+
+
+def _with_status(actions: Iterable[BoundAction], status: str) -> list[BoundAction]:
+    return [action for action in actions if action.status == status]
 
 
 def _is_transient(code: int | str) -> bool:
     return code in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES
 
 
+def _convert_failed_action(action: BoundAction) -> ProviderFailed:
+    code = action.error["code"] if action.error else ""
+    reason = action.error["message"] if action.error else "no reason given"
+    return ProviderFailed(f"Hetzner: {action.command} failed: {reason} ({code})", code=code)
+
+
 def _convert_api_error(error: hcloud.APIException, request: str) -> ProviderFailed:
     """Convert an API error into a message for the user, including the limits and fields that it names."""
-    details = error.details if isinstance(error.details, dict) else {}
-    items = [*details.get("limits", ()), *details.get("fields", ())]
-    names = ", ".join(str(item.get("name")) for item in items if isinstance(item, dict))
-    suffix = f" [{names}]" if names else ""
     code = str(error.code)
-    return ProviderFailed(
-        f"Hetzner's API refused {request}: {error.message} ({code}){suffix}", _HINTS.get(code, ""), code=code
-    )
+    message = f"Hetzner's API refused {request}: {error.message} ({code})"
+
+    details = error.details if isinstance(error.details, dict) else {}
+    causes = [*details.get("limits", ()), *details.get("fields", ())]
+    names = ", ".join(str(cause.get("name")) for cause in causes if isinstance(cause, dict))
+    if names:
+        message += f" [{names}]"
+
+    return ProviderFailed(message, _HINTS.get(code, ""), code=code)
 
 
 class IgnoredErrors(AbstractContextManager[object]):

@@ -10,6 +10,7 @@ from drkit.providers import naming
 from drkit.providers.base import REVERTED, DesiredResources, ProviderVolume, ResourceResult
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, labels_of
+from drkit.providers.hetzner.original_states import OriginalVolume
 from drkit.providers.hetzner.servers import location_name
 
 if TYPE_CHECKING:
@@ -17,7 +18,11 @@ if TYPE_CHECKING:
 
 
 def fetch_volumes(api: HetznerApi, **filters: str) -> list[BoundVolume]:
-    """Return the project's volumes. Hetzner replaces ``server`` with ``assignee`` on 2027-10-27, which hcloud drops."""
+    """Return the project's volumes, each with a reliable ``server``.
+
+    On 2027-10-27, Hetzner replaces a volume's field ``server`` with ``assignee``. hcloud drops the new field, so the
+    models are built here from the raw documents.
+    """
     from hcloud.volumes import BoundVolume  # noqa: PLC0415 - takes 0.3 s to import
 
     documents = api.list_raw("volumes", **filters)
@@ -25,7 +30,7 @@ def fetch_volumes(api: HetznerApi, **filters: str) -> list[BoundVolume]:
 
 
 def attached_server(volume: BoundVolume) -> int | None:
-    """Return the id of the server that a volume is attached to."""
+    """Return the id of the Hetzner server that a volume is attached to, or None if it is detached."""
     return volume.server.id if volume.server else None
 
 
@@ -38,38 +43,57 @@ def list_volumes(api: HetznerApi) -> dict[str, ProviderVolume]:
 
 
 def require_attachable(api: HetznerApi, desired: DesiredResources) -> None:
-    """Check that the new servers can attach the cluster's volumes.
+    """Check that the new Hetzner servers can attach the cluster's volumes.
 
     Raises:
         PreflightFailed: a volume is missing, in another location, or attached to a server of another cluster.
     """
-    existing = {server.id: server for server in api.client.servers.get_all()}
-    new = {key: server for key, server in existing.items() if is_created_by(server, desired.restore_id)}
-    locations = {location_name(server) for server in new.values()}
+    servers_by_id = {server.id: server for server in api.client.servers.get_all()}
+    new_servers = [server for server in servers_by_id.values() if is_created_by(server, desired.restore_id)]
+    new_ids = {server.id for server in new_servers}
+    new_locations = {location_name(server) for server in new_servers}
+
     volumes = list_volumes(api)
+    use_backup = "run drkit teardown, then restore again with --volumes backup"
+
     for volume_id in desired.volumes:
         volume = volumes.get(str(volume_id))
-        if volume is None or volume.location not in locations:
-            problem = f"is in {volume.location}, where no new server is" if volume else "no longer exists"
+        if volume is None:
+            raise PreflightFailed(f"Hetzner volume {volume_id} no longer exists", use_backup)
+
+        if volume.location not in new_locations:
             raise PreflightFailed(
-                f"Hetzner volume {volume_id} {problem}", "run drkit teardown, then restore again with --volumes backup"
+                f"Hetzner volume {volume_id} is in {volume.location}, where no new server is", use_backup
             )
-        if volume.server is not None and volume.server not in new:
-            server = existing[volume.server].name if volume.server in existing else volume.server
+
+        if volume.server is not None and volume.server not in new_ids:
+            owner = servers_by_id[volume.server].name if volume.server in servers_by_id else volume.server
             raise PreflightFailed(
-                f"Hetzner volume {volume_id} is attached to {server}, which may be using it",
-                f"power off {server}, run hcloud volume detach {volume_id}, then continue with --resume",
+                f"Hetzner volume {volume_id} is attached to {owner}, which may be using it",
+                f"power off {owner}, run hcloud volume detach {volume_id}, then continue with --resume",
             )
 
 
 def revert_volume(api: HetznerApi, volume: BoundVolume) -> ResourceResult:
-    """Reattach a volume to its original server, unless it is attached to another one."""
-    path = f"/volumes/{volume.id}"
-    original_id = naming.original_state(labels_of(volume))["server"]
+    """Reattach a volume to its original Hetzner server, if that still exists and the volume is detached."""
+    original: OriginalVolume = naming.original_state(labels_of(volume))
+    original_id = original["server"]
     if volume.server is None and find_by_id(api.client.servers, original_id) is not None:
-        # The request changes together with the document; see fetch_volumes.
-        has_server = "server" in api.client.request("GET", path)["volume"]
-        owner = {"server": original_id} if has_server else {"assignee": {"id": original_id, "type": "server"}}
-        api.run_action(partial(api.post_raw, f"{path}/actions/attach", {**owner, "automount": False}))
+        _attach(api, volume, original_id)
+
     volume.update(labels=naming.unmark_changed(labels_of(volume)))
     return ResourceResult("volume", str(volume.name), REVERTED)
+
+
+def _attach(api: HetznerApi, volume: BoundVolume, server_id: int) -> None:
+    path = f"/volumes/{volume.id}"
+    document = api.client.request("GET", path)["volume"]
+
+    # The request must name the owner in the same way as the document does; see fetch_volumes.
+    owner: dict[str, object]
+    if "server" in document:
+        owner = {"server": server_id}
+    else:
+        owner = {"assignee": {"id": server_id, "type": "server"}}
+
+    api.run_action(partial(api.post_raw, f"{path}/actions/attach", {**owner, "automount": False}))

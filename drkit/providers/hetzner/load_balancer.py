@@ -1,7 +1,15 @@
-"""The load balancer and Floating IPs that route traffic to the cluster."""
+"""The load balancer and Floating IPs that route traffic to the cluster.
+
+A load balancer sends traffic to its *targets*. A target names one Hetzner server, an address, or a label selector that
+stands for all servers with those labels.
+
+Selectors need care, because the new servers inherit the labels of the old ones. Before the cutover, no new server may
+receive traffic: see ``exclude_new_servers``. After it, no old one may: see ``ensure_load_balancer``.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,7 +25,15 @@ from drkit.providers.base import (
     TargetHealth,
 )
 from drkit.providers.hetzner import project, servers
-from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of, require_resource
+from drkit.providers.hetzner.cloud_api import (
+    HetznerApi,
+    find_by_name,
+    id_of,
+    is_created_by,
+    labels_of,
+    require_resource,
+)
+from drkit.providers.hetzner.original_states import NetworkAttachment, OriginalBalancer, OriginalFloatingIp
 from drkit.providers.hetzner.shared_resources import created_servers, ensure_resource
 
 if TYPE_CHECKING:
@@ -26,14 +42,24 @@ if TYPE_CHECKING:
     from hcloud.servers import BoundServer
 
 
+_log = logging.getLogger(__name__)
+
 TARGET_EXISTS = "target_already_defined"
+"""The API's error code for adding a target twice."""
 _VALUE_KEYS = {"server": "id", "label_selector": "selector", "ip": "ip"}
+"""Where the API keeps the value of each kind of target, as in ``{"type": "server", "server": {"id": 42}}``."""
 
 
 class HetznerTarget(NamedTuple):
-    """A load balancer target. ``value`` is a server id, label selector or address, depending on ``kind``.
+    """A load balancer target. It is stored in labels as a JSON list, so the order of the fields must not change.
 
-    hcloud's ``LoadBalancerTarget`` drops the IPv6 address of a server, in responses and in requests.
+    This replaces hcloud's ``LoadBalancerTarget``, which drops the IPv6 address in responses and in requests.
+
+    Attributes:
+        kind: ``server``, ``label_selector`` or ``ip``.
+        value: a Hetzner server's id, a label selector or an address, depending on ``kind``.
+        private: whether the traffic goes through the private network.
+        ipv6: the public IPv6 address at which the server is reached. Empty for IPv4.
     """
 
     kind: str
@@ -43,79 +69,53 @@ class HetznerTarget(NamedTuple):
 
 
 def ensure_load_balancer(api: HetznerApi, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
-    """Route the Floating IPs and the load balancer to the new servers, and remove all other targets."""
+    """Route the Floating IPs and the load balancer to the new Hetzner servers, and remove all other targets.
+
+    Returns:
+        None if the cluster has no load balancer.
+    """
     _assign_floating_ips(api, desired)
+
     spec = desired.balancer
     if spec is None:
         return None
+
     balancer = find_by_name(api.client.load_balancers, spec.name) or _create(api, spec, desired)
     record_original_state(api, balancer, desired.restore_id)
-    required = set(_desired_targets(api, spec, desired))
+
+    targets = _desired_targets(api, spec, desired)
     if spec.private and desired.network is not None:
-        move_to_network(api, balancer, require_resource(api.client.networks, desired.network.name))
-    current = set(read_targets(api, balancer))
-    for target in sorted(required - current, key=str):
-        add_target(api, balancer, target)
-    for target in sorted(current - required, key=str):
-        remove_target(api, balancer, target)
-    outcome = CREATED if is_created_by(balancer, desired.restore_id) else ADOPTED
-    public = servers.public_addresses(balancer) if spec.public else ()
-    return ProvisionedLoadBalancer(spec.name, public or servers.private_addresses(balancer), outcome, spec.targets)
+        network = require_resource(api.client.networks, desired.network.name)
+        move_to_network(api, balancer, network)
+    _replace_targets(api, balancer, targets)
+
+    public_addresses = servers.public_addresses(balancer) if spec.public else ()
+    return ProvisionedLoadBalancer(
+        name=spec.name,
+        addresses=public_addresses or servers.private_addresses(balancer),
+        outcome=CREATED if is_created_by(balancer, desired.restore_id) else ADOPTED,
+        targets=spec.targets,
+    )
 
 
-def find_preexisting(api: HetznerApi, desired: DesiredResources) -> BoundLoadBalancer | None:
-    """Return the cluster's load balancer if it exists and is older than the restore."""
-    balancer = find_by_name(api.client.load_balancers, desired.balancer.name) if desired.balancer else None
-    return None if balancer is None or is_created_by(balancer, desired.restore_id) else balancer
-
-
-def move_to_network(api: HetznerApi, balancer: BoundLoadBalancer, network: BoundNetwork, ip: str | None = None) -> None:
-    """Attach a load balancer to a network, and reload it. It can be in only one, so it leaves any other first."""
-    for current in balancer.private_net or ():
-        if current.network.id == network.id:
-            return
-        api.reporter.warn(f"load balancer {balancer.name} moves to another network and gives up {current.ip}")
-        for target in read_targets(api, balancer):
-            if target.private:
-                remove_target(api, balancer, target)
-        api.run_action(
-            partial(balancer.detach_from_network, current.network), ignore=["load_balancer_not_attached_to_network"]
-        )
-    api.run_action(partial(balancer.attach_to_network, network, ip), ignore=["load_balancer_already_attached"])
-    balancer.reload()
-
-
-def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
-    """Keep the old load balancer's label selectors from matching new servers that have no data yet.
-
-    Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
-    """
-    balancer = find_preexisting(api, desired)
-    if balancer is None:
-        return
-    existing = api.client.servers.get_all()
-    for target in read_targets(api, balancer):
-        if target.kind != "label_selector" or not any(
-            project.selector_matches(str(target.value), server.labels) for server in desired.servers
-        ):
+def _assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> None:
+    for floating_ip in desired.floating_ips:
+        address = find_by_name(api.client.floating_ips, floating_ip.name)
+        if address is None:
+            api.reporter.warn(f"Floating IP {floating_ip.name} no longer exists")
             continue
-        matched = [server for server in existing if routes_to(target, server)]
-        if any(is_created_by(server, desired.restore_id) for server in matched):
-            continue  # the cutover has already restored the selector
-        record_original_state(api, balancer, desired.restore_id)
-        for server in matched:
-            add_target(api, balancer, HetznerTarget("server", server.id, target.private))
-        remove_target(api, balancer, target)
 
+        new_server = require_resource(api.client.servers, floating_ip.server)
+        current_id = address.server.id if address.server else None
+        if current_id == new_server.id:
+            continue
 
-def record_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> None:
-    """Record targets and network in the labels of an adopted load balancer, before the first change."""
-    balancer.reload()
-    if is_created_by(balancer, restore_id) or labels_of(balancer).get(naming.CHANGED_BY) == restore_id:
-        return
-    networks = [{"network": attachment.network.id, "ip": attachment.ip} for attachment in balancer.private_net or ()]
-    before = {"targets": read_targets(api, balancer), "networks": networks}
-    balancer.update(labels=naming.mark_changed(restore_id, labels_of(balancer), before))
+        is_recorded = labels_of(address).get(naming.CHANGED_BY) == desired.restore_id
+        if not is_recorded:
+            original = OriginalFloatingIp(server=current_id)
+            address.update(labels=naming.mark_changed(desired.restore_id, labels_of(address), original))
+
+        api.run_action(partial(address.assign, new_server))
 
 
 def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> BoundLoadBalancer:
@@ -129,39 +129,139 @@ def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResource
     }
     if spec.private and desired.network is not None:
         body["network"] = require_resource(api.client.networks, desired.network.name).id
+
     addresses, warnings = servers.find_free_addresses(api, spec.primary_addresses, spec.location)
     if addresses:
         body["public_net"] = {family: address.id for family, address in addresses.items()}
     for warning in warnings:
         api.reporter.warn(f"{spec.name} is in {spec.location}: {warning}")
 
-    def create(**identity: Any) -> object:
-        return api.post_raw("/load_balancers", {**body, **identity})
+    def create(name: str, labels: dict[str, str]) -> object:
+        return api.post_raw("/load_balancers", {**body, "name": name, "labels": labels})
 
     return ensure_resource(api, api.client.load_balancers, spec.name, create, desired)
 
 
-def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> Iterator[HetznerTarget]:
-    """Yield the original selector if it matches exactly the new servers, or else each server.
+def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> set[HetznerTarget]:
+    """Return the original selector if it matches exactly the new Hetzner servers, or else a target for each of them.
 
     An old server may have the same labels, and must not receive traffic if it comes back.
     """
-    existing = api.client.servers.get_all()
+    all_servers = api.client.servers.get_all()
     new_servers = [
-        server for server in existing if server.name in spec.targets and is_created_by(server, desired.restore_id)
+        server for server in all_servers if server.name in spec.targets and is_created_by(server, desired.restore_id)
     ]
-    if missing := set(spec.targets) - {server.name for server in new_servers}:
+
+    missing = set(spec.targets) - {server.name for server in new_servers}
+    if missing:
         raise ProviderFailed(f"{spec.name}: target servers not found: {', '.join(sorted(missing))}")
-    matched = [
-        server for server in existing if spec.selector and project.selector_matches(spec.selector, labels_of(server))
-    ]
-    if {server.id for server in matched} == {server.id for server in new_servers}:
-        yield HetznerTarget("label_selector", spec.selector, spec.private)
+
+    selector = HetznerTarget("label_selector", spec.selector, spec.private)
+    selected_ids: set[int | None] = set()
+    if spec.selector:
+        selected_ids = {server.id for server in all_servers if routes_to(selector, server)}
+
+    if selected_ids == {server.id for server in new_servers}:
+        return {selector}
+
+    _log.info("%s gets a target for each new Hetzner server: no label selector matches exactly those", spec.name)
+    return {_server_target(server, spec) for server in new_servers}
+
+
+def _server_target(server: BoundServer, spec: DesiredLoadBalancer) -> HetznerTarget:
+    prefers_ipv6 = spec.ipv6 or not servers.has_public_address(server, "ipv4")
+    if not spec.private and prefers_ipv6 and servers.has_public_address(server, "ipv6"):
+        ipv6 = servers.public_addresses(server)[-1]  # IPv4 comes first
+        return HetznerTarget("server", server.id, private=False, ipv6=ipv6)
+
+    return HetznerTarget("server", server.id, private=spec.private)
+
+
+def _replace_targets(api: HetznerApi, balancer: BoundLoadBalancer, targets: set[HetznerTarget]) -> None:
+    current = set(read_targets(api, balancer))
+
+    for target in sorted(targets - current, key=str):
+        add_target(api, balancer, target)
+
+    for target in sorted(current - targets, key=str):
+        remove_target(api, balancer, target)
+
+
+def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
+    """Keep the old load balancer's label selectors from matching new Hetzner servers that have no data yet.
+
+    Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
+    """
+    balancer = find_preexisting(api, desired)
+    if balancer is None:
         return
-    for server in new_servers:
-        prefers_ipv6 = spec.ipv6 or not servers.has_public_address(server, "ipv4")
-        by_ipv6 = not spec.private and prefers_ipv6 and servers.has_public_address(server, "ipv6")
-        yield HetznerTarget("server", server.id, spec.private, servers.public_addresses(server)[-1] if by_ipv6 else "")
+
+    all_servers = api.client.servers.get_all()
+    selectors = [target for target in read_targets(api, balancer) if target.kind == "label_selector"]
+
+    for selector in selectors:
+        would_match_new = any(project.selector_matches(str(selector.value), spec.labels) for spec in desired.servers)
+        if not would_match_new:
+            continue
+
+        matched = [server for server in all_servers if routes_to(selector, server)]
+        if any(is_created_by(server, desired.restore_id) for server in matched):
+            continue  # the cutover has already restored the selector
+
+        _log.info("replacing a label selector of %s: it would match new Hetzner servers too early", balancer.name)
+        record_original_state(api, balancer, desired.restore_id)
+        for server in matched:
+            add_target(api, balancer, HetznerTarget("server", server.id, selector.private))
+        remove_target(api, balancer, selector)
+
+
+def find_preexisting(api: HetznerApi, desired: DesiredResources) -> BoundLoadBalancer | None:
+    """Return the cluster's load balancer if it exists and this restore has not created it."""
+    if desired.balancer is None:
+        return None
+
+    balancer = find_by_name(api.client.load_balancers, desired.balancer.name)
+    if balancer is None or is_created_by(balancer, desired.restore_id):
+        return None
+
+    return balancer
+
+
+def record_original_state(api: HetznerApi, balancer: BoundLoadBalancer, restore_id: str) -> None:
+    """Record targets and network in the labels of an adopted load balancer. Only a restore's first call does so."""
+    balancer.reload()
+    is_recorded = labels_of(balancer).get(naming.CHANGED_BY) == restore_id
+    if is_recorded or is_created_by(balancer, restore_id):
+        return
+
+    attachments = balancer.private_net or ()
+    networks = [NetworkAttachment(network=id_of(attachment.network), ip=attachment.ip) for attachment in attachments]
+    original = OriginalBalancer(targets=read_targets(api, balancer), networks=networks)
+
+    balancer.update(labels=naming.mark_changed(restore_id, labels_of(balancer), original))
+
+
+def move_to_network(api: HetznerApi, balancer: BoundLoadBalancer, network: BoundNetwork, ip: str | None = None) -> None:
+    """Attach a load balancer to a network, and reload it. It can be in only one, so it leaves any other first.
+
+    Args:
+        ip: its address in the network, or None to let Hetzner choose one.
+    """
+    for attachment in balancer.private_net or ():
+        if attachment.network.id == network.id:
+            return
+
+        api.reporter.warn(f"load balancer {balancer.name} moves to another network and gives up {attachment.ip}")
+        for target in read_targets(api, balancer):
+            if target.private:
+                remove_target(api, balancer, target)
+
+        detach = partial(balancer.detach_from_network, attachment.network)
+        api.run_action(detach, ignore=["load_balancer_not_attached_to_network"])
+
+    attach = partial(balancer.attach_to_network, network, ip)
+    api.run_action(attach, ignore=["load_balancer_already_attached"])
+    balancer.reload()
 
 
 def read_targets(api: HetznerApi, balancer: BoundLoadBalancer) -> list[HetznerTarget]:
@@ -173,19 +273,27 @@ def read_targets(api: HetznerApi, balancer: BoundLoadBalancer) -> list[HetznerTa
 def parse_target(raw: Mapping[str, Any]) -> HetznerTarget:
     """Convert a target of an API response, or the result of ``target_body``."""
     kind = raw["type"]
-    return HetznerTarget(kind, raw[kind][_VALUE_KEYS[kind]], bool(raw.get("use_private_ip")), project.target_ipv6(raw))
+    value_key = _VALUE_KEYS[kind]
+
+    return HetznerTarget(
+        kind=kind,
+        value=raw[kind][value_key],
+        private=bool(raw.get("use_private_ip")),
+        ipv6=project.target_ipv6(raw),
+    )
 
 
 def target_body(target: HetznerTarget) -> dict[str, Any]:
-    """Return the API request body for a target."""
-    kind, value, private, ipv6 = target
-    address = {"ip": ipv6} if ipv6 else {}
-    # IP targets do not accept use_private_ip.
-    return {
-        "type": kind,
-        kind: {_VALUE_KEYS[kind]: value, **address},
-        **({} if kind == "ip" else {"use_private_ip": private}),
-    }
+    """Return the body of the API request that adds a target."""
+    details: dict[str, Any] = {_VALUE_KEYS[target.kind]: target.value}
+    if target.ipv6:
+        details["ip"] = target.ipv6
+
+    body: dict[str, Any] = {"type": target.kind, target.kind: details}
+    if target.kind != "ip":  # IP targets do not accept use_private_ip
+        body["use_private_ip"] = target.private
+
+    return body
 
 
 def add_target(api: HetznerApi, balancer: BoundLoadBalancer, target: HetznerTarget) -> None:
@@ -202,44 +310,41 @@ def remove_target(api: HetznerApi, balancer: BoundLoadBalancer, target: HetznerT
 
 
 def routes_to(target: HetznerTarget, server: BoundServer) -> bool:
-    """Return whether a target sends traffic to the server."""
-    kind, value, *_ = target
-    match kind:
+    """Return whether a target sends traffic to the Hetzner server."""
+    match target.kind:
         case "server":
-            return server.id == value
+            return server.id == target.value
         case "label_selector":
-            return project.selector_matches(str(value), labels_of(server))
+            return project.selector_matches(str(target.value), labels_of(server))
         case _:
-            return value in servers.all_addresses(server)
+            return target.value in servers.all_addresses(server)
 
 
 def get_target_health(api: HetznerApi, desired: DesiredResources) -> Iterator[TargetHealth]:
-    """Yield the load balancer's health status for each new server and port."""
+    """Yield the load balancer's health status for each new Hetzner server and port."""
     if desired.balancer is None:
         return
+
     balancer = require_resource(api.client.load_balancers, desired.balancer.name)
     yield from health_of(balancer.targets or (), created_servers(api, desired.restore_id))
 
 
-def health_of(targets: Iterable[LoadBalancerTarget], wanted: Iterable[BoundServer]) -> Iterator[TargetHealth]:
-    """Yield the health of the ``wanted`` servers, including those matched by label selectors."""
-    names = {server.id: str(server.name) for server in wanted}
-    for target in (nested for outer in targets for nested in outer.targets or [outer]):
-        if target.server is not None and target.server.id in names:
-            for check in target.health_status or ():
-                yield TargetHealth(names[target.server.id], check.listen_port or 0, str(check.status))
+def health_of(targets: Iterable[LoadBalancerTarget], members: Iterable[BoundServer]) -> Iterator[TargetHealth]:
+    """Yield the health at each port of those ``members`` that are among the targets."""
+    names = {server.id: str(server.name) for server in members}
+
+    for target in _expand_selectors(targets):
+        if target.server is None or target.server.id not in names:
+            continue
+
+        for check in target.health_status or ():
+            yield TargetHealth(target=names[target.server.id], port=check.listen_port or 0, status=str(check.status))
 
 
-def _assign_floating_ips(api: HetznerApi, desired: DesiredResources) -> None:
-    for floating_ip in desired.floating_ips:
-        address = find_by_name(api.client.floating_ips, floating_ip.name)
-        if address is None:
-            api.reporter.warn(f"Floating IP {floating_ip.name} no longer exists")
-            continue
-        server = require_resource(api.client.servers, floating_ip.server)
-        current = address.server.id if address.server else None
-        if current == server.id:
-            continue
-        if labels_of(address).get(naming.CHANGED_BY) != desired.restore_id:
-            address.update(labels=naming.mark_changed(desired.restore_id, labels_of(address), {"server": current}))
-        api.run_action(partial(address.assign, server))
+def _expand_selectors(targets: Iterable[LoadBalancerTarget]) -> Iterator[LoadBalancerTarget]:
+    """Replace each label selector with the targets that the API lists as its matches."""
+    for target in targets:
+        if target.targets:
+            yield from target.targets
+        else:
+            yield target

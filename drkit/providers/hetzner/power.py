@@ -1,4 +1,4 @@
-"""Control of server power and load balancer targets in a Hetzner Cloud project, for drills."""
+"""Control of the power of Hetzner servers and of the targets of load balancers, for drills."""
 
 from __future__ import annotations
 
@@ -29,12 +29,15 @@ if TYPE_CHECKING:
 
 _Model = TypeVar("_Model")
 _DIRECT_TARGET_TYPES = frozenset({"server", "ip"})
-# The token is read from a file, so it never appears in the process list.
+
+# The parts of the script with which another machine can revert a fault.
+# The token is read from the file "header", so it never appears in the process list.
 _REQUEST_FUNCTION = """
 request() {
     curl --silent --show-error --max-time 30 --header @header --header 'Content-Type: application/json' "$@" >response
 }
 """
+
 # A pending action may be the power-off itself, so the status "running" counts only after all actions have finished.
 _POWER_ON_SCRIPT = """
 for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
@@ -48,6 +51,8 @@ for _ in 1 2 3 4 5 6 7 8 9 10 11 12; do
 done
 return 1
 """
+
+# This succeeds if the API starts the action, or if the load balancer has the target already.
 _ATTACH_SCRIPT = """
 request --request POST --data {body} {url}/actions/add_target
 grep -q -e '"command": *"add_target"' -e {already} response || return 1
@@ -96,104 +101,137 @@ class HetznerPower:
 
     def power_on(self, server: str) -> bool:
         with parsing_responses():
-            bound = self._server(server)
+            machine = self._server(server)
+
+            # A pending action may be the power-off itself, so the status counts only after all have finished.
             self._api.wait_until(
-                f"an action on {server} is still running", lambda: not bound.get_actions(status=["running"])
+                f"an action on {server} is still running", lambda: not machine.get_actions(status=["running"])
             )
-            bound.reload()
-            was_off = bound.status != "running"
+            machine.reload()
+
+            was_off = machine.status != "running"
             if was_off:
-                self._api.wait_for_actions([bound.power_on()])
+                self._api.wait_for_actions([machine.power_on()])
+
             return was_off
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with parsing_responses():
-            bound = self._server(server)
-            return tuple(
-                BalancerAttachment(str(balancer.name), load_balancer.target_body(target))
-                for balancer in self._api.client.load_balancers.get_all()
-                for target in load_balancer.read_targets(self._api, balancer)
-                if target.kind in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, bound)
-            )
+            machine = self._server(server)
+
+            attachments: list[BalancerAttachment] = []
+            for balancer in self._api.client.load_balancers.get_all():
+                for target in load_balancer.read_targets(self._api, balancer):
+                    if target.kind in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, machine):
+                        attachments.append(BalancerAttachment(str(balancer.name), load_balancer.target_body(target)))
+
+            return tuple(attachments)
 
     def detach(self, attachment: BalancerAttachment) -> None:
         with parsing_responses():
-            load_balancer.remove_target(
-                self._api, self._balancer(attachment), load_balancer.parse_target(attachment.target)
-            )
+            balancer = self._balancer(attachment.balancer)
+            target = load_balancer.parse_target(attachment.target)
+            load_balancer.remove_target(self._api, balancer, target)
 
     def attach(self, attachment: BalancerAttachment) -> None:
         with parsing_responses():
-            load_balancer.add_target(
-                self._api, self._balancer(attachment), load_balancer.parse_target(attachment.target)
-            )
+            balancer = self._balancer(attachment.balancer)
+            target = load_balancer.parse_target(attachment.target)
+            load_balancer.add_target(self._api, balancer, target)
 
     def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         with parsing_responses():
-            client = self._api.client
-            named = [server for server in client.servers.get_all() if server.name in server_names]
-            targets = [target for balancer in client.load_balancers.get_all() for target in balancer.targets or ()]
-            return tuple(load_balancer.health_of(targets, named))
+            machines = self._servers_named(server_names)
+            balancers = self._api.client.load_balancers.get_all()
+
+            targets = [target for balancer in balancers for target in balancer.targets or ()]
+            return tuple(load_balancer.health_of(targets, machines))
 
     def health_checks(self, server_names: Collection[str]) -> tuple[BalancerCheck, ...]:
         with parsing_responses():
-            client = self._api.client
-            named = [server for server in client.servers.get_all() if server.name in server_names]
-            return tuple(
-                check for balancer in client.load_balancers.get_all() for check in self._checks(balancer, named)
-            )
+            machines = self._servers_named(server_names)
+
+            checks: list[BalancerCheck] = []
+            for balancer in self._api.client.load_balancers.get_all():
+                checks.extend(self._checks(balancer, machines))
+
+            return tuple(checks)
 
     def set_health_check(self, check: BalancerCheck) -> None:
         timing = {"interval": int(check.interval), "timeout": int(check.timeout), "retries": int(check.retries)}
+
         with parsing_responses():
-            balancer = _require(self._api.client.load_balancers, check.balancer)
-            current = self._services(balancer)[check.port]["health_check"]
-            settings = {key: value for key, value in current.items() if value is not None} | timing
+            balancer = self._balancer(check.balancer)
+            service = self._services_by_port(balancer)[check.port]
+
+            # A response may have null fields, which a request omits.
+            current = {key: value for key, value in service["health_check"].items() if value is not None}
+            body = {"listen_port": check.port, "health_check": current | timing}
+
             path = f"/load_balancers/{balancer.id}/actions/update_service"
-            self._api.run_action(
-                partial(self._api.post_raw, path, {"listen_port": check.port, "health_check": settings})
-            )
+            self._api.run_action(partial(self._api.post_raw, path, body))
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
         with parsing_responses():
-            body = "".join(self._script_steps(revert))
-        return RemoteRevertScript(_REQUEST_FUNCTION + body, f"Authorization: Bearer {self._token}\n", self._endpoint)
+            if revert.attachments:
+                steps = "".join(self._attach_script(attachment) for attachment in revert.attachments)
+            else:
+                steps = self._power_on_script(revert.server)
+
+        return RemoteRevertScript(
+            script=_REQUEST_FUNCTION + steps,
+            header=f"Authorization: Bearer {self._token}\n",
+            address=self._endpoint,
+        )
 
     def spec(self) -> PowerControlSpec:
         return PowerControlSpec("hetzner", {"token": self._token, "endpoint": self._endpoint})
 
-    def _script_steps(self, revert: ProviderRevert) -> Iterator[str]:
-        if not revert.attachments:
-            yield _POWER_ON_SCRIPT.format(url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server).id}"))
-        for attachment in revert.attachments:
-            url = f"{self._endpoint}/load_balancers/{self._balancer(attachment).id}"
-            body = json.dumps(dict(attachment.target))
-            yield _ATTACH_SCRIPT.format(
-                url=shlex.quote(url), body=shlex.quote(body), already=load_balancer.TARGET_EXISTS
-            )
+    def _power_on_script(self, server: str) -> str:
+        url = f"{self._endpoint}/servers/{self._server(server).id}"
+        return _POWER_ON_SCRIPT.format(url=shlex.quote(url))
 
-    def _services(self, balancer: BoundLoadBalancer) -> dict[int, Any]:
-        raw = self._api.client.request("GET", f"/load_balancers/{balancer.id}")["load_balancer"]
-        return {service["listen_port"]: service for service in raw["services"]}
+    def _attach_script(self, attachment: BalancerAttachment) -> str:
+        url = f"{self._endpoint}/load_balancers/{self._balancer(attachment.balancer).id}"
+        body = json.dumps(dict(attachment.target))
+        return _ATTACH_SCRIPT.format(url=shlex.quote(url), body=shlex.quote(body), already=load_balancer.TARGET_EXISTS)
 
-    def _checks(self, balancer: BoundLoadBalancer, named: list[BoundServer]) -> Iterator[BalancerCheck]:
+    def _checks(self, balancer: BoundLoadBalancer, machines: list[BoundServer]) -> Iterator[BalancerCheck]:
+        """Yield the health check of each port, if the load balancer routes to any of the machines."""
         targets = load_balancer.read_targets(self._api, balancer)
-        behind = [server for server in named if any(load_balancer.routes_to(target, server) for target in targets)]
-        for port, service in self._services(balancer).items() if behind else ():
+        target_names = tuple(
+            str(machine.name)
+            for machine in machines
+            if any(load_balancer.routes_to(target, machine) for target in targets)
+        )
+        if not target_names:
+            return
+
+        for port, service in self._services_by_port(balancer).items():
+            health_check = service["health_check"]
             yield BalancerCheck(
                 balancer=str(balancer.name),
                 port=port,
                 destination=service["destination_port"],
-                targets=tuple(str(server.name) for server in behind),
+                targets=target_names,
                 proxy=service["proxyprotocol"],
-                **{key: service["health_check"][key] for key in ("interval", "timeout", "retries")},
+                interval=health_check["interval"],
+                timeout=health_check["timeout"],
+                retries=health_check["retries"],
             )
+
+    def _services_by_port(self, balancer: BoundLoadBalancer) -> dict[int, Any]:
+        document = self._api.client.request("GET", f"/load_balancers/{balancer.id}")["load_balancer"]
+        return {service["listen_port"]: service for service in document["services"]}
+
+    def _servers_named(self, names: Collection[str]) -> list[BoundServer]:
+        return [server for server in self._api.client.servers.get_all() if server.name in names]
 
     def _server(self, name: str) -> BoundServer:
         return _require(self._api.client.servers, name)
 
-    def _balancer(self, attachment: BalancerAttachment) -> BoundLoadBalancer:
-        return _require(self._api.client.load_balancers, attachment.balancer)
+    def _balancer(self, name: str) -> BoundLoadBalancer:
+        return _require(self._api.client.load_balancers, name)
 
 
 def _require(resources: ResourceClient[_Model], name: str) -> _Model:
@@ -203,4 +241,5 @@ def _require(resources: ResourceClient[_Model], name: str) -> _Model:
             f"Hetzner has no {kind_name(resources)} {name}",
             "check the name, and that the token belongs to the right project",
         )
+
     return resource

@@ -13,6 +13,7 @@ from drkit.common.progress import Reporter
 from drkit.providers import naming
 from drkit.providers.base import (
     SSH_PORT,
+    DesiredLoadBalancer,
     DesiredResources,
     DnsChange,
     DnsRecordSet,
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
 class HetznerProvider:
     """A ``Provider`` for a Hetzner Cloud project.
 
+    The other modules of this package do the work. Each method turns a malformed response into ``ProviderFailed``.
+
     Args:
         token: an API token with read and write permission.
         timeout: seconds to wait for an action, a busy API or a sold-out server type.
@@ -67,36 +70,40 @@ class HetznerProvider:
     ) -> None:
         self._api = HetznerApi(token, endpoint, reporter, timeout=timeout, pause=pause)
         self._lookups = servers.SharedLookups()
-        self._unkeyed: dict[str, BoundServer] = {}
-        """The servers that were just created, until they have their own host keys. That saves two requests each."""
+        self._awaiting_host_key: dict[str, BoundServer] = {}
+        """The new Hetzner servers by name, until they have their own host keys. That saves two requests for each."""
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
         """Run the preflight checks. Project limits are not checked, because the API does not expose them."""
         with parsing_responses():
-            problems = list(self._find_conflicts(desired))
-            if problems:
-                raise PreflightFailed(
-                    "\n".join(["Hetzner: cannot create these resources:", *problems]), "see targets in drkit.yaml"
-                )
-            return (*self.warnings(desired), *self._notes(desired))
+            conflicts = list(_find_conflicts(self._api, desired))
+            if conflicts:
+                message = "\n".join(["Hetzner: cannot create these resources:", *conflicts])
+                raise PreflightFailed(message, "see targets in drkit.yaml")
 
-    def warnings(self, desired: DesiredResources) -> tuple[str, ...]:
-        """Return the part of ``check`` that does not depend on the old servers; see ``preflight_warnings``."""
-        with parsing_responses():
-            return preflight_warnings(self._api, desired)
+            return (
+                *preflight_warnings(self._api, desired),
+                *_note_full_placement_groups(self._api, desired),
+                *_note_other_restores(self._api, desired),
+                *_note_adoptions(self._api, desired),
+            )
 
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         with parsing_responses():
-            self._lookups = servers.SharedLookups()
+            self._lookups = servers.SharedLookups()  # earlier lookups may describe resources that are recreated now
+
             load_balancer.exclude_new_servers(self._api, desired)
             old_servers.release_addresses(self._api, desired)
             old_servers.detach_volumes(self._api, desired)
+
             return tuple(ensure_shared_resources(self._api, desired))
 
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
         with parsing_responses():
             old_servers.free_name(self._api, desired, name)
-            server = self._unkeyed[name] = servers.ensure_server(self._api, self._lookups, desired, name)
+            server = servers.ensure_server(self._api, self._lookups, desired, name)
+
+            self._awaiting_host_key[name] = server
             return servers.describe_server(server, desired.server(name).node_name)
 
     def admit_new_servers(self, desired: DesiredResources) -> list[str]:
@@ -105,7 +112,7 @@ class HetznerProvider:
             return firewall_rules.admit_new_servers(self._api, desired)
 
     def remove_own_firewall(self, desired: DesiredResources) -> None:
-        """Take the firewall that drkit has given to servers without one off the nodes."""
+        """Take drkit's own firewall off the nodes that inherited none. Members of an external etcd keep it."""
         with parsing_responses():
             firewall_rules.remove_own_firewall(self._api, desired)
 
@@ -119,11 +126,18 @@ class HetznerProvider:
 
     def store_host_keys(self, server: ProvisionedServer, host_keys: tuple[str, ...]) -> ProvisionedServer:
         with parsing_responses():
-            current = self._unkeyed.pop(server.name, None) or require_resource(self._api.client.servers, server.name)
+            current = self._awaiting_host_key.pop(server.name, None)
+            if current is None:
+                current = require_resource(self._api.client.servers, server.name)
+
             updated = servers.store_host_keys(current, host_keys)
-        if len(host_keys) > 1:
-            self._unkeyed[server.name] = updated
-        return replace(server, host_keys=host_keys, has_bootstrap_key=len(host_keys) > 1)
+
+        # A second key is the bootstrap key, which another call will remove.
+        has_bootstrap_key = len(host_keys) > 1
+        if has_bootstrap_key:
+            self._awaiting_host_key[server.name] = updated
+
+        return replace(server, host_keys=host_keys, has_bootstrap_key=has_bootstrap_key)
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():
@@ -142,6 +156,7 @@ class HetznerProvider:
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():
             old_servers.fence(self._api, desired)
+
         return self.old_server_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
@@ -168,92 +183,122 @@ class HetznerProvider:
         with parsing_responses():
             return destroy.find_expired_rehearsals(self._api, now)
 
-    def _find_conflicts(self, desired: DesiredResources) -> Iterator[str]:
-        client = self._api.client
-        network = desired.network
-        balancer = desired.balancer
-        if network is not None and not network.ip_range and find_by_name(client.networks, network.name) is None:
-            yield f"network {network.name}: not found, and the backup does not contain its settings"
-        if balancer is not None and not balancer.kind and find_by_name(client.load_balancers, balancer.name) is None:
-            yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
-        yield from old_servers.find_name_conflicts(self._api, desired)
 
-    def _notes(self, desired: DesiredResources) -> Iterator[str]:
-        for group in desired.placement_groups:
-            if (other := group_name(self._api, desired, group)) != group:
-                yield f"placement group {group} has no room for the new servers; they go into {other}"
-        yield from self._other_restore_warnings(desired)
-        for resources, name in _adoptable_resources(self._api, desired):
-            if find_by_name(resources, name) is not None:
-                yield f"{kind_name(resources)} {name}: will be adopted"
+def _find_conflicts(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Yield a problem for each resource that can be neither created nor adopted."""
+    network = desired.network
+    if network is not None and not network.ip_range and not _exists(api.client.networks, network.name):
+        yield f"network {network.name}: not found, and the backup does not contain its settings"
 
-    def _other_restore_warnings(self, desired: DesiredResources) -> Iterator[str]:
-        """Warn about servers of other real restores, which may have been started on another machine."""
-        for server in self._api.client.servers.get_all(label_selector=naming.CREATED_BY):
-            creator = labels_of(server)[naming.CREATED_BY]
-            if (
-                creator != desired.restore_id
-                and naming.EXPIRES not in labels_of(server)
-                and not old_servers.is_old_server(server, desired)
-            ):
-                yield (
-                    f"server {server.name}: belongs to the restore {creator}; if that restored the same"
-                    " cluster, check which of the two is in use before you delete one with drkit teardown"
-                )
+    balancer = desired.balancer
+    if balancer is not None and not balancer.kind and not _exists(api.client.load_balancers, balancer.name):
+        yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
+
+    yield from old_servers.find_name_conflicts(api, desired)
+
+
+def _note_full_placement_groups(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    for group in desired.placement_groups:
+        chosen = group_name(api, desired, group)
+        if chosen != group:
+            yield f"placement group {group} has no room for the new servers; they go into {chosen}"
+
+
+def _note_other_restores(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Warn about the Hetzner servers of other real restores, which may have been started on another machine."""
+    for server in api.client.servers.get_all(label_selector=naming.CREATED_BY):
+        creator = labels_of(server)[naming.CREATED_BY]
+        expires = naming.EXPIRES in labels_of(server)  # only those of a rehearsal do
+        if creator == desired.restore_id or expires or old_servers.is_old_server(server, desired):
+            continue
+
+        yield (
+            f"server {server.name}: belongs to the restore {creator}; if that restored the same"
+            " cluster, check which of the two is in use before you delete one with drkit teardown"
+        )
+
+
+def _note_adoptions(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    for resources, name in _adoptable_resources(api, desired):
+        if _exists(resources, name):
+            yield f"{kind_name(resources)} {name}: will be adopted"
 
 
 def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[ResourceClient[object], str]]:
+    """Yield the client and the name of each resource that the restore adopts if it exists."""
     if desired.network is not None:
         yield api.client.networks, desired.network.name
+
     for firewall in desired.firewalls:
         yield api.client.firewalls, firewall.name
+
     for group in desired.placement_groups:
         yield api.client.placement_groups, group_name(api, desired, group)
+
     if desired.balancer is not None:
         yield api.client.load_balancers, desired.balancer.name
 
 
 def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
-    """Return warnings about conditions that may stop a restore now or later.
+    """Return warnings about conditions that may stop a restore now or later. Changes nothing.
+
+    This is the part of ``HetznerProvider.check`` that does not depend on the state of the old Hetzner servers.
 
     Raises:
         ConfigurationError: neither the server type nor an alternative can be ordered.
         PreflightFailed: the image cannot be ordered, or the load balancer cannot serve the new servers.
+        ProviderFailed: the API is unreachable or rejects a request.
     """
-    checks = (
-        *(_check_servers, _check_balancer_type, _check_balancer),
-        *(_check_internet_access, _check_ssh_access, _check_vswitches),
-    )
-    return tuple(dict.fromkeys(warning for check in checks for warning in check(api, desired)))
+    warnings = [
+        *_check_servers(api, desired),
+        *_check_balancer_type(api, desired),
+        *_check_balancer(api, desired),
+        *_check_internet_access(api, desired),
+        *_check_ssh_access(api, desired),
+        *_check_vswitches(api, desired),
+    ]
+
+    # Servers with the same settings cause the same warning.
+    return tuple(dict.fromkeys(warnings))
 
 
 def _check_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Check that the type, location and image of each new Hetzner server can be ordered."""
     catalog = server_types.fetch_catalog(api)
     zones = servers.network_zones(api, desired)
-    images = set()
+
+    required_images: set[tuple[str, str]] = set()
     for server in desired.servers:
+        requested = ServerChoice(server.server_type, server.location)
         candidates = server_choices(server, desired.alternatives, catalog, zones)
-        yield from _check_server_type(ServerChoice(server.server_type, server.location), candidates, catalog)
-        images.add((server.image, catalog.architectures[candidates[0].server_type]))
-    for name, architecture in sorted(images):
+        yield from _check_server_type(requested, candidates, catalog)
+
+        # All candidates have the same architecture.
+        required_images.add((server.image, catalog.architectures[candidates[0].server_type]))
+
+    for name, architecture in sorted(required_images):
         image = server_types.find_image(api, name, architecture)
         if image is None:
             raise PreflightFailed(
                 f"Hetzner offers no image {name} for {architecture}",
                 "set the target's image to one from: hcloud image list",
             )
+
         yield from _warn_of_removal(f"image {name}", server_types.removal_date(image))
 
 
 def _check_server_type(
     requested: ServerChoice, candidates: tuple[ServerChoice, ...], catalog: ServerCatalog
 ) -> Iterator[str]:
-    if candidates[0] != requested:
-        yield f"{requested} can no longer be ordered; a restore uses {candidates[0]}"
+    first_choice = candidates[0]
+    if first_choice != requested:
+        yield f"{requested} can no longer be ordered; a restore uses {first_choice}"
+
     if not any(choice.server_type in catalog.available[choice.location] for choice in candidates):
         yield f"sold out now: {', '.join(map(str, candidates))}"
+
     for choice in candidates:
-        yield from _warn_of_removal(str(choice), catalog.removals.get((choice.server_type, choice.location)))
+        yield from _warn_of_removal(str(choice), catalog.removals.get(choice))
 
 
 def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
@@ -262,13 +307,16 @@ def _warn_of_removal(subject: str, removal: datetime | None) -> Iterator[str]:
 
 
 def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Check that the load balancer's type can be ordered. If the load balancer exists, only warn."""
     if desired.balancer is None or not desired.balancer.kind:
         return
+
     subject = f"load balancer type {desired.balancer.kind}"
     offer = find_by_name(api.client.load_balancer_types, desired.balancer.kind)
+
     if offer is not None and not server_types.is_retired(offer):
         yield from _warn_of_removal(subject, server_types.removal_date(offer))
-    elif find_by_name(api.client.load_balancers, desired.balancer.name) is not None:
+    elif _exists(api.client.load_balancers, desired.balancer.name):
         yield f"{subject} can no longer be ordered: {desired.balancer.name} cannot be recreated if it is lost"
     else:
         raise PreflightFailed(
@@ -279,75 +327,106 @@ def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator
 
 
 def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    """Find what Hetzner would refuse only at the cutover."""
+    """Find what Hetzner would refuse only at the cutover: targets in another network zone, and missing certificates."""
     spec = desired.balancer
     if spec is None:
         return
+
     existing = find_by_name(api.client.load_balancers, spec.name)
     if existing is not None and existing.location is not None:
-        zone = existing.location.network_zone
-        zones = {location.name: location.network_zone for location in api.client.locations.get_all()}
-        for server in desired.servers:
-            if server.name in spec.targets and zones.get(server.location, zone) != zone:
-                raise PreflightFailed(
-                    f"load balancer {spec.name} is in the network zone {zone} and cannot reach {server.location}",
-                    "choose a location of that zone, or rename the load balancer so that the restore creates a new one",
-                )
-    required = {key for service in spec.services for key in fields.items(service, "http", "certificates")}
-    for certificate in sorted(required):
-        if find_by_id(api.client.certificates, certificate) is not None:
+        _require_targets_in_zone(api, desired, spec, existing.location.network_zone)
+
+    certificate_ids = {
+        certificate_id for service in spec.services for certificate_id in fields.items(service, "http", "certificates")
+    }
+    for certificate_id in sorted(certificate_ids):
+        if find_by_id(api.client.certificates, certificate_id) is not None:
             continue
-        problem = f"load balancer {spec.name} cannot be recreated: the project has no certificate {certificate}"
+
+        problem = f"load balancer {spec.name} cannot be recreated: the project has no certificate {certificate_id}"
         if existing is None:
             raise PreflightFailed(problem, "create it with its services in the Hetzner Console, then try again")
         yield problem
 
 
+def _require_targets_in_zone(
+    api: HetznerApi, desired: DesiredResources, balancer: DesiredLoadBalancer, zone: str | None
+) -> None:
+    unreachable = {location.name for location in api.client.locations.get_all() if location.network_zone != zone}
+
+    for server in desired.servers:
+        if server.name in balancer.targets and server.location in unreachable:
+            raise PreflightFailed(
+                f"load balancer {balancer.name} is in the network zone {zone} and cannot reach {server.location}",
+                "choose a location of that zone, or rename the load balancer so that the restore creates a new one",
+            )
+
+
 def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    private = [server.node_name for server in desired.servers if not server.public_ipv4]
-    if not private:
+    without_ipv4 = [server.node_name for server in desired.servers if not server.public_ipv4]
+    if not without_ipv4:
         return
+
     network = current_network(api, desired)
-    running = api.client.servers.get_all(status=["running"])
+    running_servers = api.client.servers.get_all(status=["running"])
+
     if network is None or not network.nat_gateway:
         reason = "no route for 0.0.0.0/0 in a private network"
-    elif not any(network.nat_gateway in servers.all_addresses(server) for server in running):
+    elif not any(network.nat_gateway in servers.all_addresses(server) for server in running_servers):
         reason = f"no server runs at its NAT gateway {network.nat_gateway}"
     else:
         return
-    for name in private:
+
+    for name in without_ipv4:
         yield f"{name} has no public IPv4 and {reason}: set up a NAT gateway, or it cannot download k3s from GitHub"
 
 
 def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    rules = _firewall_rules(api, desired)
+    rules_by_firewall = _effective_rules(api, desired)
+
     for server in desired.servers:
+        if not server.firewalls:
+            continue
+
         port = server.ssh_port or SSH_PORT
-        if server.firewalls and not any(_allows_port(rule, port) for name in server.firewalls for rule in rules[name]):
+        rules = (rule for name in server.firewalls for rule in rules_by_firewall[name])
+        if not any(_allows_port(rule, port) for rule in rules):
             yield (
                 f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new servers:"
                 " open it, or set the target's ssh.port to an open port"
             )
 
 
-def _firewall_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
+def _effective_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
+    """Return the rules by firewall name. An existing firewall is adopted with its rules, not with the planned ones."""
+    planned = {firewall.name: firewall.rules for firewall in desired.firewalls}
     existing = {str(firewall.name): tuple(firewall.rules or ()) for firewall in api.client.firewalls.get_all()}
-    return {firewall.name: firewall.rules for firewall in desired.firewalls} | existing
+    return planned | existing
 
 
 def _allows_port(rule: FirewallRule, port: int) -> bool:
-    if (rule.direction, rule.protocol) != ("in", "tcp"):
+    """Return whether a rule admits TCP to the port. A rule's port looks like ``22``, ``1024-5000`` or ``any``."""
+    if rule.direction != "in" or rule.protocol != "tcp":
         return False
-    first, _, last = (rule.port or "any").partition("-")
-    return first == "any" or int(first) <= port <= int(last or first)
+
+    if not rule.port or rule.port == "any":
+        return True
+
+    first, _, last = rule.port.partition("-")
+    return int(first) <= port <= int(last or first)
 
 
 def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
     network = desired.network
-    if network is None or not network.vswitches or find_by_name(api.client.networks, network.name) is not None:
+    if network is None or not network.vswitches or _exists(api.client.networks, network.name):
         return
+
     for subnet in network.vswitches:
         yield (
             f"network {network.name} is recreated without the subnet {subnet.ip_range} of vSwitch {subnet.vswitch_id}:"
             " add it afterwards with hcloud network add-subnet --type vswitch"
         )
+
+
+def _exists(resources: ResourceClient[object], name: str) -> bool:
+    return find_by_name(resources, name) is not None

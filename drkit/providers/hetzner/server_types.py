@@ -14,14 +14,21 @@ from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErro
 if TYPE_CHECKING:
     from hcloud.images import BoundImage
     from hcloud.load_balancer_types import BoundLoadBalancerType
+    from hcloud.server_types import ServerTypeLocation
 
 
 _SUCCESSORS = {
-    **dict.fromkeys(("cx11", "cx21", "cx22"), "cx23"),
-    **dict.fromkeys(("cx31", "cx32"), "cx33"),
-    **dict.fromkeys(("cx41", "cx42"), "cx43"),
-    **dict.fromkeys(("cx51", "cx52"), "cx53"),
-    **dict.fromkeys(("cpx11", "cpx21"), "cpx22"),
+    "cx11": "cx23",
+    "cx21": "cx23",
+    "cx22": "cx23",
+    "cx31": "cx33",
+    "cx32": "cx33",
+    "cx41": "cx43",
+    "cx42": "cx43",
+    "cx51": "cx53",
+    "cx52": "cx53",
+    "cpx11": "cpx22",
+    "cpx21": "cpx22",
     "cpx31": "cpx32",
     "cpx41": "cpx42",
     "cpx51": "cpx62",
@@ -46,23 +53,21 @@ class ServerCatalog:
 
     Attributes:
         architectures: the CPU architecture of each server type.
-        zones: the network zone of each location.
+        zones: the network zone of each location, such as ``eu-central`` for ``fsn1``.
         available: the server types in stock at each location.
-        not_offered: pairs of server type and location that cannot be ordered at all.
-        removals: the announced removal dates of such pairs.
+        not_offered: the choices that cannot be ordered at all.
+        removals: the announced removal dates of choices that can still be ordered.
     """
 
     architectures: Mapping[str, str]
     zones: Mapping[str, str]
     available: Mapping[str, frozenset[str]]
-    not_offered: frozenset[tuple[str, str]] = frozenset()
-    removals: Mapping[tuple[str, str], datetime] = field(default_factory=dict)
+    not_offered: frozenset[ServerChoice] = frozenset()
+    removals: Mapping[ServerChoice, datetime] = field(default_factory=dict)
 
     def offers(self, choice: ServerChoice) -> bool:
         """Return whether the choice can be ordered, now or when it is back in stock."""
-        return (
-            choice.server_type in self.architectures and (choice.server_type, choice.location) not in self.not_offered
-        )
+        return choice.server_type in self.architectures and choice not in self.not_offered
 
 
 def server_choices(
@@ -73,6 +78,8 @@ def server_choices(
 ) -> tuple[ServerChoice, ...]:
     """Return the choices to try: the requested one, its alternatives, then successors of retired types.
 
+    Choices that cannot be ordered at all are left out. Those that are only sold out stay. The result is never empty.
+
     Args:
         zones: the network zones of the server's network, or None if it has no network.
 
@@ -80,44 +87,84 @@ def server_choices(
         ConfigurationError: no choice is offered, or one is unknown, lies outside ``zones`` or has another CPU
             architecture, on which the restored images and programs would not run.
     """
-    first = ServerChoice(server.server_type, server.location)
-    candidates = [first]
+    configured = _configured_choices(server, alternatives)
+    successors = _find_successors(configured, catalog)
+
+    # A retired type may be missing from the catalog, so its successor is validated in its place.
+    to_validate = [successors.get(choice, choice) for choice in configured]
+    allowed_zones = None if zones is None else set(zones)
+    architecture = _validate_choices(to_validate, server, catalog, allowed_zones)
+
+    candidates = dict.fromkeys([*configured, *successors.values()])
+    offered = tuple(choice for choice in candidates if catalog.offers(choice))
+    if not offered:
+        raise ConfigurationError(
+            f"{server.name}: not offered by the provider: {', '.join(map(str, configured))}",
+            f"set server_type or location of the target; {architecture} types: {_list_types(catalog, architecture)}",
+        )
+
+    return offered
+
+
+def _configured_choices(server: DesiredServer, alternatives: Sequence[ServerFallback]) -> list[ServerChoice]:
+    """Return the requested choice, then its alternatives. What an alternative leaves out stays as requested."""
+    choices = [ServerChoice(server.server_type, server.location)]
+
     for alternative in alternatives:
-        choice = ServerChoice(alternative.server_type or first.server_type, alternative.location or first.location)
-        if choice not in candidates:
-            candidates.append(choice)
-    successors = {
-        choice: ServerChoice(_SUCCESSORS[choice.server_type], choice.location)
-        for choice in candidates
-        if not catalog.offers(choice) and _SUCCESSORS.get(choice.server_type) in catalog.architectures
-    }
-    required = None
-    for choice in (successors.get(requested, requested) for requested in candidates):
-        _validate_choice(choice, server.name, catalog, None if zones is None else set(zones))
+        choice = ServerChoice(alternative.server_type or server.server_type, alternative.location or server.location)
+        if choice not in choices:
+            choices.append(choice)
+
+    return choices
+
+
+def _find_successors(choices: Iterable[ServerChoice], catalog: ServerCatalog) -> dict[ServerChoice, ServerChoice]:
+    """Map each choice that is no longer offered to its successor in the same location, if there is one."""
+    successors: dict[ServerChoice, ServerChoice] = {}
+
+    for choice in choices:
+        if catalog.offers(choice):
+            continue
+
+        successor_type = _SUCCESSORS.get(choice.server_type)
+        if successor_type is not None and successor_type in catalog.architectures:
+            successors[choice] = ServerChoice(successor_type, choice.location)
+
+    return successors
+
+
+def _validate_choices(
+    choices: Sequence[ServerChoice], server: DesiredServer, catalog: ServerCatalog, zones: set[str] | None
+) -> str:
+    """Require that all choices are valid and have the same CPU architecture, and return that architecture."""
+    first, *alternatives = choices
+    _validate_choice(first, server.name, catalog, zones)
+    required = catalog.architectures[first.server_type]
+
+    for choice in alternatives:
+        _validate_choice(choice, server.name, catalog, zones)
+
         architecture = catalog.architectures[choice.server_type]
-        if architecture != (required := required or architecture):
+        if architecture != required:
             raise ConfigurationError(
-                f"{server.name}: {choice.server_type} is {architecture}, and {first.server_type} is {required}:"
+                f"{server.name}: {choice.server_type} is {architecture}, and {server.server_type} is {required}:"
                 " an alternative must not change the CPU architecture",
                 f"use {required} server types: {_list_types(catalog, required)}",
             )
-    offered = tuple(filter(catalog.offers, dict.fromkeys([*candidates, *successors.values()])))
-    if not offered:
-        raise ConfigurationError(
-            f"{server.name}: not offered by the provider: {', '.join(map(str, candidates))}",
-            f"set server_type or location of the target; {required} types: {_list_types(catalog, str(required))}",
-        )
-    return offered
+
+    return required
 
 
 def _validate_choice(choice: ServerChoice, name: str, catalog: ServerCatalog, zones: set[str] | None) -> None:
     if choice.server_type not in catalog.architectures:
-        known = ", ".join(sorted(catalog.architectures))
-        hint = f"set server_type of the target; available: {known}"
+        type_names = ", ".join(sorted(catalog.architectures))
+        hint = f"set server_type of the target; available: {type_names}"
         raise ConfigurationError(f"{name}: unknown server type {choice.server_type}", hint)
+
     if choice.location not in catalog.zones:
-        known = ", ".join(sorted(catalog.zones))
-        raise ConfigurationError(f"{name}: unknown location {choice.location}", f"available: {known}")
+        location_names = ", ".join(sorted(catalog.zones))
+        raise ConfigurationError(f"{name}: unknown location {choice.location}", f"available: {location_names}")
+
     zone = catalog.zones[choice.location]
     if zones is not None and zone not in zones:
         zone_names = ", ".join(sorted(zones)) or "none"
@@ -132,36 +179,65 @@ def _list_types(catalog: ServerCatalog, architecture: str) -> str:
 
 
 def fetch_catalog(api: HetznerApi) -> ServerCatalog:
-    """Return the server types and locations. Hetzner keeps listing a type where it can no longer be ordered."""
-    types = api.client.server_types.get_all()
+    """Return what Hetzner offers and has in stock at this moment.
+
+    Raises:
+        ProviderFailed: the API is unreachable or rejects a request.
+    """
+    server_types = api.client.server_types.get_all()
+    architectures = {str(server_type.name): str(server_type.architecture) for server_type in server_types}
     zones = {str(location.name): str(location.network_zone) for location in api.client.locations.get_all()}
-    architectures = {str(kind.name): str(kind.architecture) for kind in types}
-    listed = {(str(kind.name), str(offer.location.name)): offer for kind in types for offer in kind.locations or ()}
-    dates = {key: offer.deprecation.unavailable_after for key, offer in listed.items() if offer.deprecation}
-    offers = {key for key in listed if not _is_past(dates.get(key))}
-    in_stock = {key for key in offers if listed[key].available}
+
+    offers: dict[ServerChoice, ServerTypeLocation] = {}
+    removals: dict[ServerChoice, datetime] = {}
+    for server_type in server_types:
+        for offer in server_type.locations or ():
+            removal = offer.deprecation.unavailable_after if offer.deprecation else None
+            if _is_past(removal):
+                continue  # Hetzner keeps listing a type where it can no longer be ordered
+
+            choice = ServerChoice(str(server_type.name), str(offer.location.name))
+            offers[choice] = offer
+            if removal is not None:
+                removals[choice] = removal
+
+    in_stock = [choice for choice, offer in offers.items() if offer.available]
+    available: dict[str, frozenset[str]] = {}
+    for location in zones:
+        available[location] = frozenset(choice.server_type for choice in in_stock if choice.location == location)
+
+    all_choices = frozenset(ServerChoice(name, location) for name in architectures for location in zones)
     return ServerCatalog(
         architectures=architectures,
         zones=zones,
-        available={location: frozenset(name for name, site in in_stock if site == location) for location in zones},
-        not_offered=frozenset((name, location) for name in architectures for location in zones).difference(offers),
-        removals={key: date for key in offers if (date := dates.get(key))},
+        available=available,
+        not_offered=all_choices.difference(offers),
+        removals=removals,
     )
 
 
 def find_image(api: HetznerApi, name: str, architecture: str) -> BoundImage | None:
-    """Return the image with that name or id, or None if it cannot be ordered."""
+    """Return the image with that name or id for ``x86`` or ``arm``, or None if it cannot be ordered."""
     from hcloud.images import BoundImage  # noqa: PLC0415 - takes 0.3 s to import
 
+    # The raw documents are needed, because hcloud drops the field "deleted".
     documents = []
     if name.isdigit():
         with IgnoredErrors(NOT_FOUND):
             documents.append(api.client.request("GET", f"/images/{name}")["image"])
     else:
         documents = api.list_raw("images", name=name, include_deprecated="true")
-    images = (BoundImage(api.client.images, raw) for raw in documents if not raw["deleted"])  # hcloud drops the field
-    usable = (image for image in images if image.status == "available" and not is_retired(image))
-    return next((image for image in usable if image.architecture == architecture), None)
+
+    for document in documents:
+        if document["deleted"]:
+            continue
+
+        image = BoundImage(api.client.images, document)
+        can_be_ordered = image.status == "available" and not is_retired(image)
+        if can_be_ordered and image.architecture == architecture:
+            return image
+
+    return None
 
 
 def removal_date(offer: BoundImage | BoundLoadBalancerType) -> datetime | None:

@@ -1,4 +1,7 @@
-"""Resources that servers share: network, firewalls, SSH keys and placement groups."""
+"""Resources that the new Hetzner servers share: network, firewalls, SSH keys and placement groups.
+
+A resource that exists already is adopted as it is. A missing one is created with the restore's labels.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
 
 _Model = TypeVar("_Model")
 _MAX_GROUP_SIZE = 10
+"""The number of servers that Hetzner allows in a placement group."""
 
 
 def ensure_shared_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[ResourceResult]:
@@ -40,11 +44,14 @@ def ensure_shared_resources(api: HetznerApi, desired: DesiredResources) -> Itera
 
     if desired.network is not None:
         yield result(client.networks, _ensure_network(api, desired.network, desired))
+
     for firewall in desired.firewalls:
         create = partial(client.firewalls.create, rules=list(firewall.rules))
         yield result(client.firewalls, ensure_resource(api, client.firewalls, firewall.name, create, desired))
+
     for group in desired.placement_groups:
         yield result(client.placement_groups, ensure_placement_group(api, group, desired))
+
     for ssh_key in desired.keys:
         yield result(client.ssh_keys, ensure_ssh_key(api, ssh_key, desired))
 
@@ -55,47 +62,33 @@ def _ensure_network(api: HetznerApi, spec: DesiredNetwork, desired: DesiredResou
     networks = api.client.networks
     if not spec.ip_range and find_by_name(networks, spec.name) is None:
         raise ProviderFailed(f"network {spec.name} not found, and the backup does not contain its settings")
+
     subnets = [NetworkSubnet(subnet.ip_range, "cloud", subnet.network_zone) for subnet in spec.subnets]
     create = partial(networks.create, ip_range=spec.ip_range, subnets=subnets, routes=list(spec.routes))
     return ensure_resource(api, networks, spec.name, create, desired)
 
 
-def ensure_placement_group(api: HetznerApi, name: str, desired: DesiredResources) -> BoundPlacementGroup:
-    """Return the group for the new servers that replace the members of ``name``, creating it if it is missing."""
-    groups = api.client.placement_groups
-    return ensure_resource(api, groups, group_name(api, desired, name), partial(groups.create, type="spread"), desired)
-
-
-def created_servers(api: HetznerApi, restore_id: str) -> list[BoundServer]:
-    """Return the servers that a restore created."""
-    return api.client.servers.get_all(label_selector=f"{naming.CREATED_BY}=={restore_id}")
-
-
-def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
-    """Return the placement group for new servers: ``name`` if all of them fit, else a group of this restore."""
-    own = naming.new_names(desired.placement_groups, desired.restore_id, replace=False)[name]
-    groups = {group.name: group.servers or [] for group in api.client.placement_groups.get_all()}
-    if own in groups:
-        return own
-    members = set(groups.get(name, ()))
-    room = _MAX_GROUP_SIZE - sum(server.placement_group == name for server in desired.servers)
-    if len(members) > room:
-        members -= {server.id for server in created_servers(api, desired.restore_id)}
-    return name if len(members) <= room else own
-
-
 def current_network(api: HetznerApi, desired: DesiredResources) -> DesiredNetwork | None:
-    """Return the new servers' network as it exists, or as it will be created."""
-    existing = find_by_name(api.client.networks, desired.network.name) if desired.network else None
+    """Return the new servers' network as it exists, or else as it will be created. None if they have no network."""
+    if desired.network is None:
+        return None
+
+    existing = find_by_name(api.client.networks, desired.network.name)
     if existing is None:
         return desired.network
-    return describe_network(str(existing.name), str(existing.ip_range), existing.subnets or (), existing.routes or ())
+
+    return describe_network(
+        name=str(existing.name),
+        ip_range=str(existing.ip_range),
+        subnets=existing.subnets or (),
+        routes=existing.routes or (),
+    )
 
 
 def describe_network(
     name: str, ip_range: str, subnets: Sequence[NetworkSubnet], routes: Sequence[NetworkRoute]
 ) -> DesiredNetwork:
-    """Return a network with the subnets of vSwitches set apart."""
+    """Return a network with the subnets of vSwitches set apart, because a restore cannot recreate those."""
     return DesiredNetwork(
         name=name,
         ip_range=ip_range,
@@ -103,6 +96,47 @@ def describe_network(
         routes=tuple(routes),
         vswitches=tuple(subnet for subnet in subnets if subnet.type == "vswitch"),
     )
+
+
+def ensure_placement_group(api: HetznerApi, name: str, desired: DesiredResources) -> BoundPlacementGroup:
+    """Return the group for the new servers that replace the members of ``name``, creating it if it is missing."""
+    groups = api.client.placement_groups
+    create = partial(groups.create, type="spread")
+    return ensure_resource(api, groups, group_name(api, desired, name), create, desired)
+
+
+def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
+    """Return the placement group for new servers: ``name`` if all of them fit, else a separate one for this restore.
+
+    The old servers are never deleted, so they may still take up places in the original group.
+    """
+    separate_group = naming.new_names(desired.placement_groups, desired.restore_id, replace=False)[name]
+    members_by_group = {group.name: group.servers or [] for group in api.client.placement_groups.get_all()}
+    if separate_group in members_by_group:  # an earlier call has decided
+        return separate_group
+
+    new_members = [server for server in desired.servers if server.placement_group == name]
+    room_for_others = _MAX_GROUP_SIZE - len(new_members)
+
+    member_ids = set(members_by_group.get(name, ()))
+    if len(member_ids) > room_for_others:
+        # Some new servers may have joined already, and must not count twice.
+        member_ids -= {server.id for server in created_servers(api, desired.restore_id)}
+
+    return name if len(member_ids) <= room_for_others else separate_group
+
+
+def ensure_ssh_key(api: HetznerApi, spec: SshKey, desired: DesiredResources) -> BoundSSHKey:
+    """Return the SSH key with this public key under any name, or create it. The API rejects duplicates."""
+    keys = api.client.ssh_keys
+
+    for key in keys.get_all():
+        without_comment = str(key.public_key).split()[:2]
+        if without_comment == spec.public_key.split():
+            return key
+
+    create = partial(keys.create, public_key=spec.public_key)
+    return ensure_resource(api, keys, spec.name, create, desired)
 
 
 def ensure_resource(
@@ -116,14 +150,14 @@ def ensure_resource(
     existing = find_by_name(resources, name)
     if existing is not None:
         return existing
+
     labels = naming.mark_created(desired.restore_id, expires=desired.expires)
-    api.wait_for_actions(api.create(resources, name, labels, partial(create, name=name, labels=labels)))
+    actions = api.create(resources, name, labels, partial(create, name=name, labels=labels))
+    api.wait_for_actions(actions)
+
     return require_resource(resources, name)
 
 
-def ensure_ssh_key(api: HetznerApi, spec: SshKey, desired: DesiredResources) -> BoundSSHKey:
-    """Return the SSH key with this public key under any name, or create it. The API rejects duplicates."""
-    keys = api.client.ssh_keys
-    matches = (key for key in keys.get_all() if str(key.public_key).split()[:2] == spec.public_key.split())
-    create = partial(keys.create, public_key=spec.public_key)
-    return next(matches, None) or ensure_resource(api, keys, spec.name, create, desired)
+def created_servers(api: HetznerApi, restore_id: str) -> list[BoundServer]:
+    """Return the Hetzner servers that a restore created, in any state."""
+    return api.client.servers.get_all(label_selector=f"{naming.CREATED_BY}=={restore_id}")
