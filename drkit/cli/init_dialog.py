@@ -26,8 +26,8 @@ from drkit.config.loader import load_config
 from drkit.config.sections import DsnDatabase
 from drkit.config.setup_names import find_name_owner
 from drkit.service.monitor.deliveries import backup_switches
-from drkit.service.monitor.status_report import render_status_text
-from drkit.service.read_status import read_status
+from drkit.service.status.report import render_status_text
+from drkit.service.status.run import read_status
 from drkit.setup import config_file
 from drkit.setup.chart.values import enable_chart
 from drkit.setup.checks.hetzner import probe_token

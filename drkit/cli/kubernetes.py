@@ -108,7 +108,7 @@ def finish_drills(config_file: ConfigOption = None) -> None:
 def status(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:  # noqa: ARG001 - formats errors
     """Print the status for a machine outside the cluster."""
     from drkit.service.in_cluster.remote_history import StatusReply
-    from drkit.service.read_status import read_status
+    from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
     result, vault_error = read_status(open_site(config_file), reporter())

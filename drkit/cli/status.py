@@ -51,9 +51,9 @@ def status(
     --verbose, also shows every source, vault, drill, restore and job. With the Helm chart, a kubeconfig is enough.
     """
     from drkit.service.in_cluster.remote_history import read_remote_status
-    from drkit.service.monitor import status_report
-    from drkit.service.monitor.cluster_status import SAFE
-    from drkit.service.read_status import read_status
+    from drkit.service.status import report
+    from drkit.service.status.model import SAFE
+    from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
     if release := search_release(config_file):
@@ -62,13 +62,13 @@ def status(
     else:
         result, vault_error = read_status(open_site(config_file, uses_records=True), reporter())
     if html is not None:
-        write_report(html, status_report.render_status_html(result))
+        write_report(html, report.render_status_html(result))
     if vault_error is not None:
         raise vault_error
     if as_json:
         show_json(result)
     else:
-        print_lines(status_report.render_status_text(result, brief=not is_verbose()))
+        print_lines(report.render_status_text(result, brief=not is_verbose()))
     if result.verdict != SAFE:
         raise typer.Exit(NOT_SAFE)
 
@@ -101,7 +101,7 @@ def metrics(
     from drkit.common.errors import UsageError
     from drkit.service.monitor import prometheus
     from drkit.service.monitor.gauges import build_samples
-    from drkit.service.read_status import read_status
+    from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
     if serve is not None and (textfile is not None or push or as_json):
@@ -128,7 +128,7 @@ def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None
     from drkit.common import process
     from drkit.common.errors import DrkitError
     from drkit.service.monitor import prometheus
-    from drkit.service.read_status import read_status
+    from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
     assessment, _ = read_status(site, reporter())
@@ -157,14 +157,14 @@ def notify(
     """
     from drkit.common.clock import SystemClock
     from drkit.service.monitor.notifier import Notifier
-    from drkit.service.read_status import read_status
+    from drkit.service.status.run import read_status
     from drkit.vault.site import open_site
 
     forward_command(config_file)
     site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(site.config, SystemClock(), progress)
-        message = notifier.send_test() if test else notifier.notify_status(read_status(site, progress)[0])
+        message = notifier.send_test() if test else notifier.notify_status(read_status(site, progress).status)
     if as_json:
         show_json({"sent": message})
         return

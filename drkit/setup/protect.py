@@ -17,10 +17,10 @@ from drkit.copy.run import CopyRequest, copy_backups
 from drkit.escrow.bundle import read_identity
 from drkit.escrow.export_bundle import compare_escrow, default_bundle_path, generated_key_path, last_export
 from drkit.escrow.renew_bundle import renew_bundle
-from drkit.service.monitor.copy_status import read_copy_facts
 from drkit.service.monitor.deliveries import assess_deliveries
 from drkit.service.monitor.notifier import Notifier
-from drkit.service.read_status import read_status
+from drkit.service.status.copies import read_copy_facts
+from drkit.service.status.run import read_status
 from drkit.setup.chart.values import add_chart_settings, link_values, require_dead_mans_switch
 from drkit.setup.checks.hetzner import check_token_scope
 from drkit.setup.complete_config import (

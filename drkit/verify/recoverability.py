@@ -6,8 +6,10 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 
 from cronsim import CronSim, CronSimError
+from pydantic import Field
 
 from drkit.browse.renamed_sources import current_names
+from drkit.common.findings import Finding
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.config.sections import SOURCE_GROUPS, source_matches, source_names
@@ -20,9 +22,10 @@ from drkit.vault.points.selection import ExpectedSources
 
 _CLOCK_TOLERANCE = timedelta(days=1)
 """Real time catches up with a smaller clock error before it matters."""
-UNSEALED = "archives of unfinished backups"
-INCOMPLETE = "is incomplete"
-"""Message suffixes by which ``drkit status`` recognizes problems that it reports separately."""
+UNSEALED = "unsealed"
+"""The code of a problem: a vault has archives of backups that did not finish."""
+INCOMPLETE = "incomplete"
+"""The code of a problem: a source of the newest point is in none of its vaults."""
 
 DAY = 86400.0
 UNSCHEDULED_SECONDS = 26 * 3600.0
@@ -81,6 +84,8 @@ class Recoverability(Value):
     newest: str | None
     sources: tuple[SourceStatus, ...]
     problems: tuple[str, ...]
+    problem_codes: dict[str, str] = Field(default={}, exclude=True)
+    """``UNSEALED`` or ``INCOMPLETE``, for those ``problems`` that ``drkit status`` does not report as they are."""
     volumes: tuple[UncoveredVolume, ...]
 
 
@@ -98,15 +103,18 @@ def assess_recoverability(
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
     expected = {name for entry in config.databases for name in source_names(entry)}
     known |= {name for name in expected if not any(source_matches(known_name, name) for known_name in known)}
-    problems = [problem.message for problem in catalog.problems]
-    problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalog.unsealed.items() if archives]
+    problems = [Finding.from_error(error) for error in catalog.problems]
+    for vault, archives in catalog.unsealed.items():
+        if archives:
+            problems.append(Finding(code=UNSEALED, message=f"{vault}: {len(archives)} archives of unfinished backups"))
     problems += _incomplete_point_problems(catalog.points)
     future = next((point for point in catalog.points if point.created - now > _CLOCK_TOLERANCE), None)
     if future is not None:
-        problems.append(
+        message = (
             f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
             f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
         )
+        problems.append(Finding(message=message))
     newest_id = catalog.points[0].id if catalog.points else None
     return Recoverability(
         cluster=config.cluster.name,
@@ -115,21 +123,23 @@ def assess_recoverability(
         sources=tuple(
             _source_status(name, catalog.points, now, configured) for name in sorted(configured.names | known)
         ),
-        problems=tuple(problems),
+        problems=tuple(problem.message for problem in problems),
+        problem_codes={problem.message: problem.code for problem in problems if problem.code},
         volumes=descriptor.volumes if descriptor else (),
     )
 
 
-def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[str]:
+def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[Finding]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
     newest = [
         next((point for point in points if point.has_group(source_group)), None) for source_group in SOURCE_GROUPS
     ]
     for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
+        message = f"the newest recovery point {latest.id} is incomplete"
         if not latest.complete:
-            yield f"the newest recovery point {latest.id} {INCOMPLETE}"
+            yield Finding(code=INCOMPLETE, message=message)
         elif latest.incomplete_in:
-            yield f"the newest recovery point {latest.id} {INCOMPLETE} in vault {', '.join(latest.incomplete_in)}"
+            yield Finding(message=f"{message} in vault {', '.join(latest.incomplete_in)}")
 
 
 def _source_status(name: str, points: Sequence[Point], now: datetime, configured: ExpectedSources) -> SourceStatus:

@@ -29,7 +29,7 @@ from drkit.interfaces.source import Source
 from drkit.interfaces.source_kind import VerifyCall
 from drkit.restore.report import PlanPreview
 from drkit.restore.run import preview_restore, restore, resume
-from drkit.service.read_status import read_status
+from drkit.service.status.run import read_status
 from drkit.sources.kinds import KINDS
 from drkit.steps.request import RestoreRequest
 from drkit.vault.points.descriptor import SourceEntry

@@ -12,7 +12,7 @@ from drkit.common.values import Value
 from drkit.config.in_pod import KEYS_DIRECTORY, PodSetup, for_pods, read_pod_setup
 from drkit.config.loader import read_config_text, validate_config
 from drkit.escrow.collect_keys import canonical_config
-from drkit.service.monitor.status_facts import EscrowFacts
+from drkit.service.status.facts import EscrowFacts
 
 ESCROW_KEY = "escrow.json"
 

@@ -16,10 +16,10 @@ from drkit.common.values import Value, from_document
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import UPDATE_HINT
 from drkit.service.in_cluster.chart_release import ChartRelease, job_component
-from drkit.service.monitor.cluster_status import ClusterStatus
-from drkit.service.monitor.status_facts import PointFacts
 from drkit.service.schedule.job_records import FinishedRun
 from drkit.service.schedule.overview import JobOverview, ScheduleOverview
+from drkit.service.status.facts import PointFacts
+from drkit.service.status.model import ClusterStatus
 
 T = TypeVar("T")
 _POLL_SECONDS = 2.0

@@ -1,1 +1,1 @@
-"""Status, Prometheus metrics and notifications."""
+"""Prometheus metrics and notifications, made from the status and from the events of jobs."""

@@ -17,8 +17,8 @@ from drkit.common.findings import Finding
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
 from drkit.common.values import Timestamp
-from drkit.service.monitor.cluster_status import OVERDUE, VAULTS_BUSY, ClusterStatus
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
+from drkit.service.status.model import OVERDUE, VAULTS_BUSY, ClusterStatus
 
 NotificationKind = Literal["failure", "recovery", "missed"]
 _MAX_LINES = 10

@@ -14,8 +14,8 @@ from drkit import __version__
 from drkit.common.text_format import printable
 from drkit.common.values import Value
 from drkit.drill.verdict import EXIT_CODES
-from drkit.service.monitor.cluster_status import VERDICT_BY_SEVERITY, VERDICTS, AssessedSource, ClusterStatus
-from drkit.service.monitor.status_facts import DrillFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.status.facts import DrillFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.status.model import VERDICT_BY_SEVERITY, VERDICTS, AssessedSource, ClusterStatus
 from drkit.vault.points.archive_names import point_time
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, RESTORED
 

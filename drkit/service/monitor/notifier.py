@@ -44,7 +44,6 @@ from drkit.service.monitor.alerts import (
     sanitize_line,
     select_changes,
 )
-from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.deliveries import (
     NOTIFICATION,
     RETEST_SECONDS,
@@ -54,6 +53,7 @@ from drkit.service.monitor.deliveries import (
 )
 from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
 from drkit.service.monitor.shared_switch import find_hidden_problems
+from drkit.service.status.model import ClusterStatus
 from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:

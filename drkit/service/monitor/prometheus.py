@@ -16,8 +16,8 @@ from drkit.common import state
 from drkit.common.certificate_authorities import certificate_hint
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.config.job_sections import validate_gateway_url
-from drkit.service.monitor.cluster_status import ClusterStatus
 from drkit.service.monitor.gauges import build_samples
+from drkit.service.status.model import ClusterStatus
 
 _PUSH_TIMEOUT_SECONDS = 30.0
 JOB = "drkit"

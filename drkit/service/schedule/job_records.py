@@ -15,7 +15,6 @@ from drkit.common.state_files import StateFile
 from drkit.common.values import Timestamp, Value
 from drkit.config.model import Config
 from drkit.service.monitor.job_events import BACKUP, DRILLS, HARDEN, WAL_LAG, JobHealth, JobOutcome, health_after
-from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
 from drkit.service.schedule.job_queue import JobQueue, schedule_dir
 from drkit.service.schedule.jobs import (
     CronSchedule,
@@ -27,6 +26,7 @@ from drkit.service.schedule.jobs import (
     find_job,
     next_due_time,
 )
+from drkit.service.status.facts import JobFacts, SchedulerFacts
 from drkit.vault.points import archive_names
 from drkit.verify import recoverability
 

@@ -34,7 +34,7 @@ from drkit.escrow.collect_keys import SIGNING_KEY, read_reference
 from drkit.escrow.export_bundle import read_exported_bundle
 from drkit.service.in_cluster.chart_release import SERVICE, ChartRelease, chart_settings
 from drkit.service.in_cluster.published_escrow import ESCROW_KEY, publish_escrow
-from drkit.service.read_status import read_escrow_facts
+from drkit.service.status.escrow import read_escrow_facts
 from drkit.setup.chart.values import require_usable_in_pods
 from drkit.sources.kinds import database_kinds
 from drkit.vault.points import signing

@@ -18,8 +18,7 @@ from drkit.config.model import Config
 from drkit.escrow.export_bundle import compare_escrow
 from drkit.restore.assess_plan import assess_targets
 from drkit.restore.open_backups import backups_of
-from drkit.service.monitor.status_assessment import check_escrow_facts
-from drkit.service.read_status import read_escrow_facts
+from drkit.service.status.escrow import check_escrow_facts, read_escrow_facts
 from drkit.setup.checks import cluster as cluster_checks
 from drkit.setup.checks import hetzner, service, vaults
 from drkit.setup.checks.copies import copy_checks

@@ -10,8 +10,8 @@ from drkit.audit.runbook_pages import FilledPage, list_runbooks, read_runbook
 from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.values import Value
-from drkit.service.monitor.cluster_status import ClusterStatus
-from drkit.service.read_status import read_status
+from drkit.service.status.model import ClusterStatus
+from drkit.service.status.run import read_status
 from drkit.web.console_request import ConsoleCall, ConsoleRequest, Name
 
 

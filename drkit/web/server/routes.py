@@ -18,7 +18,7 @@ from drkit.common.pages import read_asset, render_page
 from drkit.common.user_time import parse_user_time
 from drkit.drill.report.verdict_page import render_verdict_page
 from drkit.restore import report_output
-from drkit.service.monitor.status_report import render_status_html
+from drkit.service.status.report import render_status_html
 from drkit.web.console_request import ConsoleRequest
 from drkit.web.pages.browse import PAGE_SIZE, DiffPoints, FindItems, ListItems, ListPoints, ShowItem
 from drkit.web.pages.drills import ListDrills, ShowDrill

@@ -12,17 +12,15 @@ import pytest
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.findings import Finding, Severity
+from drkit.common.progress import PlainReporter
 from drkit.config.sections import RetentionPolicy
-from drkit.service.monitor.cluster_status import (
+from drkit.service.status.assess import assess_status
+from drkit.service.status.gather import gather_facts
+from drkit.service.status.model import (
     ClusterStatus,
 )
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.read_status import gather_facts
-from drkit.vault.points import catalog
-from drkit.vault.points.missing_archives import read_all_recorded_archives
-from drkit.vault.points.signing import load_verifier
 from drkit.verify.known_problems import update_known_problems
-from tests.support.vault.engines import run_backup, run_prune, start_verification
+from tests.support.vault.engines import run_backup, run_prune, site_of, start_verification
 from tests.support.vault.several_vaults import Source, Vaults
 
 DAY = timedelta(days=1)
@@ -80,13 +78,7 @@ class Site:
 
     def status(self) -> ClusterStatus:
         """Return the status behind ``drkit status`` and ``drkit metrics``."""
-        config = self.vaults.config
-        cluster = self.vaults.config.cluster.name
-        recorded = read_all_recorded_archives(self.vaults, cluster)
-        listings = catalog.list_vaults(cluster, self.vaults)
-        return assess_status(
-            gather_facts(config, self.vaults, load_verifier(config), recorded, listings, self.clock.now())
-        )
+        return assess_status(gather_facts(site_of(self.vaults.config, self.vaults), self.clock, PlainReporter()))
 
 
 @pytest.fixture

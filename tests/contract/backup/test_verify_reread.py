@@ -12,13 +12,12 @@ import pytest
 
 from drkit.common import state
 from drkit.common.clock import SystemClock
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.read_status import gather_facts
+from drkit.common.progress import PlainReporter
+from drkit.service.status.assess import assess_status
+from drkit.service.status.gather import gather_facts
 from drkit.vault.base import VaultReader
-from drkit.vault.points import catalog, retention
-from drkit.vault.points.missing_archives import read_all_recorded_archives
-from drkit.vault.points.signing import load_verifier
-from tests.support.vault.engines import run_backup, start_verification
+from drkit.vault.points import retention
+from tests.support.vault.engines import run_backup, site_of, start_verification
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.vault.several_vaults import BOTH, Source, Vaults
 
@@ -74,10 +73,7 @@ class History:
 
     def overdue(self) -> list[str]:
         """Return what ``drkit status`` reports about unread archives."""
-        cluster = self.config.cluster.name
-        recorded = read_all_recorded_archives(self.vaults, cluster)
-        listings = catalog.list_vaults(cluster, self.vaults)
-        facts = gather_facts(self.config, self.vaults, load_verifier(self.config), recorded, listings, self.clock.now())
+        facts = gather_facts(site_of(self.config, self.vaults), self.clock, PlainReporter())
         return [reason for reason in assess_status(facts).reasons if "not read" in reason]
 
 

@@ -14,9 +14,8 @@ from drkit.config.loader import load_config, update_config
 from drkit.config.model import Config
 from drkit.config.references import find_secret_references
 from drkit.config.sections import Secret, Server
-from drkit.service.monitor.status_assessment import check_escrow_facts
-from drkit.service.read_status import read_escrow_facts
 from drkit.service.schedule.jobs import configured_jobs
+from drkit.service.status.escrow import check_escrow_facts, read_escrow_facts
 from drkit.vault.points import signing
 from tests.support.chart import COMPONENTS, EVERY_OPTION, HOST_KEY, REQUIRED, Installation, as_component, render, vault
 

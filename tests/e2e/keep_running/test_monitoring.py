@@ -14,7 +14,7 @@ from docker import DockerClient
 from drkit.common.clock import parse_timestamp
 from drkit.common.progress import PlainReporter
 from drkit.service.monitor import prometheus
-from drkit.service.monitor.status_facts import EscrowFacts, JobFacts
+from drkit.service.status.facts import EscrowFacts, JobFacts
 from drkit_lab.image_build import ensure_base
 from drkit_lab.k3s import standin_build
 from drkit_lab.k3s.standin_build import GoModule

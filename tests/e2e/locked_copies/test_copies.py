@@ -19,7 +19,7 @@ from drkit.common.errors import NOT_SAFE
 from drkit.common.progress import PlainReporter
 from drkit.copy.run import CopyRequest, copy_backups
 from drkit.interfaces.source import Source
-from drkit.service.read_status import read_status
+from drkit.service.status.run import read_status
 from drkit.sources.kinds import KINDS
 from drkit.sources.postgres.wal.archiver import back_up_stream
 from drkit.vault.copies.index import PIECE_BYTES

@@ -7,11 +7,11 @@ from datetime import timedelta
 from typing import Any
 
 from drkit.config.model import Config
-from drkit.service.monitor.cluster_status import (
+from drkit.service.status.facts import PointFacts, StatusFacts, VaultFacts
+from drkit.service.status.model import (
     VERDICT_BY_SEVERITY,
     ClusterStatus,
 )
-from drkit.service.monitor.status_facts import PointFacts, StatusFacts, VaultFacts
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.model import Point
 from drkit.verify.recoverability import assess_recoverability

@@ -8,9 +8,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from drkit.common.clock import parse_timestamp
 from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.service.monitor.cluster_status import ClusterStatus
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.monitor.status_facts import DrillFacts, EscrowFacts, JobFacts, RestoreFacts
+from drkit.service.status.assess import assess_status
+from drkit.service.status.facts import DrillFacts, EscrowFacts, JobFacts, RestoreFacts
+from drkit.service.status.model import ClusterStatus
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed
 from tests.support.monitor.facts import HOUR, make_facts

@@ -22,7 +22,7 @@ from drkit.config.sections import ClusterConfig
 from drkit.restore import report as restore_report
 from drkit.restore import report_output
 from drkit.restore.report import AttemptReport, PlanPreview, RestoreReport
-from drkit.service.read_status import measures_rto, read_latest_restores
+from drkit.service.status.restores import measures_rto, read_latest_restores
 from drkit.steps.base import RestorePlan, Step, StepCategory
 from drkit.steps.plan_contents import PlannedSource
 from drkit.steps.plan_findings import PlanCode

@@ -16,12 +16,12 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.service.monitor import prometheus
-from drkit.service.monitor.cluster_status import (
+from drkit.service.monitor.gauges import build_samples
+from drkit.service.status.assess import assess_status
+from drkit.service.status.facts import VaultFacts
+from drkit.service.status.model import (
     ClusterStatus,
 )
-from drkit.service.monitor.gauges import build_samples
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.monitor.status_facts import VaultFacts
 from drkit.vault.site import Site
 from tests.support.builders import NOON, point, source
 from tests.support.drill.example import passed
@@ -83,7 +83,7 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
         setups.append(setup)
         return sample_status(), None
 
-    monkeypatch.setattr("drkit.service.read_status.read_status", fake_status)
+    monkeypatch.setattr("drkit.service.status.run.read_status", fake_status)
     assert "drkit_status" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
     assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
 

@@ -26,9 +26,9 @@ from drkit.service.monitor.alerts import (
 )
 from drkit.service.monitor.job_events import JobChange, JobHealth
 from drkit.service.monitor.notifier import Notifier, PingClient
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.monitor.status_facts import JobFacts, VaultFacts
 from drkit.service.schedule.job_records import JobRecord, JobStore
+from drkit.service.status.assess import assess_status
+from drkit.service.status.facts import JobFacts, VaultFacts
 from tests.support.builders import NOON, point
 from tests.support.http_sink import Sink, sink
 from tests.support.monitor.facts import GOOD_POINT, make_facts

@@ -8,7 +8,7 @@ from drkit.backup.source_history import BackupHistory
 from drkit.common.findings import Finding, Severity
 from drkit.common.values import Timestamp, Value
 from drkit.interfaces.continuous_archive import ContinuousStatus
-from drkit.service.monitor.status_facts import (
+from drkit.service.status.facts import (
     CopyFacts,
     DrillFacts,
     EscrowFacts,
@@ -19,8 +19,12 @@ from drkit.service.monitor.status_facts import (
 )
 from drkit.verify.recoverability import Recoverability, SourceStatus
 
-SAFE, AT_RISK, WOULD_BE_LOST = VERDICTS = "safe", "at risk", "would be lost"
+SAFE = "safe"
+AT_RISK = "at risk"
+WOULD_BE_LOST = "would be lost"
+VERDICTS = (SAFE, AT_RISK, WOULD_BE_LOST)
 VERDICT_BY_SEVERITY = {Severity.ERROR: AT_RISK, Severity.CRITICAL: WOULD_BE_LOST}
+
 OVERDUE = "overdue"
 """The code of a finding about a missed run."""
 VAULTS_BUSY = "vaults-in-use"
@@ -52,6 +56,8 @@ class ClusterStatus(Recoverability):
     at: Timestamp
     findings: tuple[Finding, ...]
     """Worst first. A subject such as ``source/database/shop`` identifies a finding across runs."""
+
+    # The facts; see StatusFacts.
     sources: tuple[AssessedSource, ...]
     recovery_points: tuple[PointFacts, ...] = Field(default=(), exclude=True)
     vaults: tuple[VaultFacts, ...]
@@ -59,6 +65,7 @@ class ClusterStatus(Recoverability):
     verified: LastVerification | None
     verified_by_a_restore: LastVerification | None
     verification_age_limit: float
+    """How many seconds ago the last deep verification may be."""
     drills: tuple[DrillFacts, ...]
     restores: tuple[RestoreFacts, ...]
     full_restores: tuple[RestoreFacts, ...]

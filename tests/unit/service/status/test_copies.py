@@ -10,10 +10,10 @@ import pytest
 
 from drkit.config.copy_section import CopyConfig
 from drkit.config.model import Config
-from drkit.service.monitor.cluster_status import AT_RISK, SAFE
-from drkit.service.monitor.copy_status import check_one_account
-from drkit.service.monitor.status_assessment import assess_status
-from drkit.service.monitor.status_facts import CopyFacts
+from drkit.service.status.assess import assess_status
+from drkit.service.status.facts import CopyFacts
+from drkit.service.status.model import AT_RISK, SAFE
+from drkit.service.status.storage_location import check_one_account
 from drkit.setup.checks.copies import wal_of_a_month
 from drkit.vault.points.descriptor import LinkedArchive
 from tests.support.builders import NOON, source

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Self
 
 from drkit.backup.source_history import BackupHistory
+from drkit.common.errors import DrkitError
 from drkit.common.findings import Finding
 from drkit.common.values import PreciseTimestamp, Timestamp
 from drkit.drill.verdict import Verdict
@@ -56,8 +57,11 @@ class CopyFacts:
 
     Attributes:
         error: why it cannot be read.
-        newest: the id of its newest recovery point, which was ``copied`` then and is ``locked_until`` then.
+        newest: the id of its newest recovery point.
+        copied: when that point was copied.
+        locked_until: when its lock ends.
         age_limit: the seconds after which the next copy is overdue.
+        overdue_sources: the sources that were not copied within that time.
     """
 
     name: str
@@ -111,6 +115,7 @@ class RestoreFacts:
     unverified: int = 0
     """The number of sources that it restored, but could not verify."""
     report: str = ""
+    """The path of its HTML report."""
 
     @property
     def outcome(self) -> str:
@@ -144,17 +149,16 @@ class DrillFacts:
             if series.window is not None:
                 windows[series.probe] = series.window
                 outages[series.probe] = max(outages.get(series.probe, 0.0), series.longest)
-        lost = sum(len(ledger.lost) for ledger in verdict.ledgers)
-        needs_baseline = any(series.needs_baseline for series in verdict.series)
+
         return cls(
-            verdict.scenario,
-            verdict.outcome,
-            verdict.started,
-            verdict.run,
-            lost,
-            windows,
-            outages,
-            needs_baseline=needs_baseline,
+            scenario=verdict.scenario,
+            outcome=verdict.outcome,
+            started=verdict.started,
+            run=verdict.run,
+            lost_writes=sum(len(ledger.lost) for ledger in verdict.ledgers),
+            windows=windows,
+            outages=outages,
+            needs_baseline=any(series.needs_baseline for series in verdict.series),
         )
 
 
@@ -221,50 +225,62 @@ class SchedulerFacts:
 
 @dataclass(frozen=True)
 class StatusFacts:
-    """All facts about a cluster's backups, restores, drills and jobs at one moment.
-
-    Attributes:
-        points: newest first.
-        drills: the newest verdict of each scenario.
-        restores: the newest restore to each target, newest first.
-        jobs: empty if no scheduler has run on this machine.
-        escrow: None if the bundle was not checked.
-        deep_verify_interval: the longest configured interval between deep verifications, in seconds.
-        failed_trials: the sources and streams that this machine has read, but could not restore.
-        restore_skipped: the sources under ``verify.skip_restore``.
-        verification_failures: messages of unresolved verification failures on this machine, by key.
-        shrinkage: each unaccepted loss, with the id of the point that reports it.
-        scheduler: None if the scheduler was not checked.
-        onsite_vaults: the location of each vault that would be lost together with its sources.
-        targets: whether a restore to each target would start.
-        full_restores: like ``restores``, but only the verified restores of everything. Their time is the RTO.
-        deliveries: why a failure might not reach the user.
-        unadopted: the restore that has replaced the configured cluster.
-        one_account: whether the loss of the servers' account would take all backups with it.
-        unused_vaults: the vaults that no source is configured for.
-    """
+    """All facts about a cluster's backups, restores, drills and jobs at one moment."""
 
     now: datetime
     status: Recoverability
+    """The newest backup of each source, and the problems of the catalog."""
     vaults: tuple[VaultFacts, ...]
     points: tuple[PointFacts, ...] = ()
-    drills: tuple[DrillFacts, ...] = ()
-    restores: tuple[RestoreFacts, ...] = ()
-    jobs: tuple[JobFacts, ...] = ()
-    escrow: EscrowFacts | None = None
-    deep_verify_interval: float | None = None
-    verification_failures: Mapping[str, str] = field(default_factory=dict)
-    failed_trials: Mapping[str, FailedTrial] = field(default_factory=dict)
-    restore_skipped: frozenset[str] = frozenset()
-    shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
-    scheduler: SchedulerFacts | None = None
-    onsite_vaults: Mapping[str, str] = field(default_factory=dict)
-    targets: tuple[Finding, ...] = ()
-    unused_vaults: frozenset[str] = frozenset()
-    continuous: tuple[ContinuousStatus, ...] = ()
-    full_restores: tuple[RestoreFacts, ...] = ()
-    deliveries: tuple[Finding, ...] = ()
-    unadopted: str = ""
+    """Newest first."""
+
+    _: KW_ONLY
     history: BackupHistory = field(default_factory=BackupHistory)
+    shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
+    """Each loss that the user has not accepted, after the id of the point that reports it."""
+    continuous: tuple[ContinuousStatus, ...] = ()
+    """The WAL archives."""
+
+    vault_error: DrkitError | None = None
+    """The error, if no vault could be read."""
+    unused_vaults: frozenset[str] = frozenset()
+    """The vaults that no source is backed up to."""
     copies: tuple[CopyFacts, ...] = ()
+    onsite_vaults: Mapping[str, str] = field(default_factory=dict)
+    """The location of each vault that would be lost together with its sources."""
     one_account: tuple[Finding, ...] = ()
+    """Whether the loss of the nodes' Hetzner account would take backups with it."""
+
+    failed_trials: Mapping[str, FailedTrial] = field(default_factory=dict)
+    """The sources and WAL archives that this machine has read, but could not restore."""
+    restore_skipped: frozenset[str] = frozenset()
+    """The sources under ``verify.skip_restore``."""
+    verification_failures: Mapping[str, str] = field(default_factory=dict)
+    """The message of each failed verification on this machine that has not passed since, by its subject."""
+    deep_verify_interval: float | None = None
+    """The longest configured interval between deep verifications, in seconds."""
+    drills: tuple[DrillFacts, ...] = ()
+    """The newest drill of each scenario."""
+
+    escrow: EscrowFacts | None = None
+    """None if the bundle was not checked."""
+    targets: tuple[Finding, ...] = ()
+    """Whether a restore to each target would start."""
+    restores: tuple[RestoreFacts, ...] = ()
+    """The newest restore to each target, newest first."""
+    full_restores: tuple[RestoreFacts, ...] = ()
+    """Like ``restores``, but only the verified restores of everything. Their duration is the RTO."""
+    unadopted: str = ""
+    """The id of the restore that has replaced the configured cluster."""
+
+    jobs: tuple[JobFacts, ...] = ()
+    """Empty if no scheduler has run on this machine."""
+    scheduler: SchedulerFacts | None = None
+    """None if the scheduler was not checked."""
+    deliveries: tuple[Finding, ...] = ()
+    """Why a failure might not reach the user."""
+
+    @property
+    def usable_copy(self) -> str:
+        """The name of the first locked copy that has a recovery point, or an empty string."""
+        return next((copy.name for copy in self.copies if copy.points), "")

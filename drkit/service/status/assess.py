@@ -1,0 +1,127 @@
+"""Derive the findings and the verdict from the facts, without any I/O.
+
+The verdict is that of the worst finding: "would be lost" with a loss, "at risk" with a risk, and otherwise "safe". So
+every verdict but "safe" has a reason, and a command that fixes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from drkit.common.findings import Finding, worst_severity
+from drkit.service.status.copies import check_copies
+from drkit.service.status.drills import check_drills
+from drkit.service.status.escrow import ESCROW, check_escrow_facts
+from drkit.service.status.facts import EscrowFacts, RestoreFacts, StatusFacts
+from drkit.service.status.findings import topic_of
+from drkit.service.status.jobs import check_jobs, check_scheduler
+from drkit.service.status.model import SAFE, VERDICT_BY_SEVERITY, AssessedSource, ClusterStatus
+from drkit.service.status.points import check_points
+from drkit.service.status.restores import check_adoption, check_restores, newest_restores_first
+from drkit.service.status.sources import (
+    assess_sources,
+    check_sources,
+    check_uncovered_volumes,
+    check_wal_archiving,
+    select_judgeable_sources,
+)
+from drkit.service.status.storage_location import check_onsite_vaults
+from drkit.service.status.targets import check_targets
+from drkit.service.status.vaults import check_storage_boxes, check_vaults
+from drkit.service.status.verification import (
+    check_unread_archives,
+    check_verification,
+    last_deep_verification,
+    last_verification,
+    verification_age_limit,
+)
+
+
+def assess_status(facts: StatusFacts) -> ClusterStatus:
+    """Return the verdict with its findings, worst first, and the facts that reports and metrics show."""
+    sources = assess_sources(facts)
+    findings = _rank(_check_subjects(facts, select_judgeable_sources(facts, sources)))
+
+    return ClusterStatus(
+        **dict(facts.status, sources=sources),
+        verdict=_verdict(findings),
+        reasons=_reasons(findings),
+        findings=findings,
+        at=facts.now,
+        recovery_points=facts.points,
+        vaults=facts.vaults,
+        copies=facts.copies,
+        verified=last_verification(facts.points),
+        verified_by_a_restore=last_deep_verification(facts.points),
+        verification_age_limit=verification_age_limit(facts),
+        drills=facts.drills,
+        restores=facts.restores,
+        full_restores=facts.full_restores,
+        continuous=facts.continuous,
+        jobs=facts.jobs,
+        escrow=facts.escrow,
+        history=facts.history,
+    )
+
+
+def add_local_facts(status: ClusterStatus, escrow: EscrowFacts, restores: Sequence[RestoreFacts]) -> ClusterStatus:
+    """Complete the status from inside the cluster with what only this machine knows.
+
+    Args:
+        escrow: counts only if this machine has exported a bundle.
+        restores: the verified restores of everything that this machine has run.
+    """
+    local_findings = list(check_escrow_facts(escrow)) if escrow.exported_at else []
+    local_subjects = {finding.subject for finding in local_findings}
+    remote_findings = [finding for finding in status.findings if finding.subject not in local_subjects]
+    findings = _rank([*remote_findings, *local_findings])
+
+    return status.replace(
+        verdict=_verdict(findings),
+        reasons=_reasons(findings),
+        findings=findings,
+        full_restores=newest_restores_first([*status.full_restores, *restores]),
+    )
+
+
+def _check_subjects(facts: StatusFacts, sources: Sequence[AssessedSource]) -> Iterator[Finding]:
+    """Yield all findings, the most important subject first."""
+    yield from check_adoption(facts)
+    yield from check_vaults(facts)
+    yield from check_sources(sources)
+    yield from check_points(facts)
+    yield from check_uncovered_volumes(facts)
+    yield from check_verification(facts, sources)
+    yield from check_wal_archiving(facts)
+    yield from check_targets(facts.targets)
+
+    yield from check_jobs(facts)
+    yield from check_drills(facts.drills)
+    yield from check_restores(facts.restores)
+
+    # These make even a fresh, verified backup unsafe.
+    if facts.escrow is not None:
+        yield from check_escrow_facts(facts.escrow)
+    yield from check_onsite_vaults(facts.onsite_vaults)
+    yield from check_scheduler(facts.scheduler)
+    yield from facts.one_account
+    yield from check_copies(facts.copies, facts.now)
+    yield from facts.deliveries
+    yield from check_unread_archives(facts.vaults)
+    yield from check_storage_boxes(facts.vaults)
+
+
+def _rank(findings: Iterable[Finding]) -> tuple[Finding, ...]:
+    """Sort the worst first, and the escrow bundle last within its severity.
+
+    A user works from the top. Most fixes change drkit.yaml, which would outdate a bundle that was already moved away.
+    """
+    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, topic_of(finding) == ESCROW)))
+
+
+def _verdict(findings: Sequence[Finding]) -> str:
+    return VERDICT_BY_SEVERITY.get(worst_severity(findings), SAFE)
+
+
+def _reasons(findings: Sequence[Finding]) -> tuple[str, ...]:
+    return tuple(finding.message for finding in findings if finding.is_failure)

@@ -1,0 +1,89 @@
+"""Gather all facts of the status, from one listing of the vaults and from the records on this machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from drkit.backup.shrinkage import unaccepted_losses
+from drkit.backup.source_history import read_backup_history
+from drkit.common.clock import Clock
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
+from drkit.service.schedule import job_records
+from drkit.service.status.copies import read_copy_facts
+from drkit.service.status.drills import read_drill_facts
+from drkit.service.status.escrow import read_escrow_facts
+from drkit.service.status.facts import StatusFacts
+from drkit.service.status.points import describe_points, read_regular_points
+from drkit.service.status.restores import read_full_restores, read_restores, read_unadopted_restore
+from drkit.service.status.storage_location import check_one_account, find_newest_archives, find_onsite_vaults
+from drkit.service.status.targets import read_target_findings
+from drkit.service.status.vaults import find_unused_vaults, read_vault_facts
+from drkit.service.status.verification import configured_deep_interval
+from drkit.sources.kinds import read_continuous_status
+from drkit.vault.points.catalog import build_catalog, list_vaults
+from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.site import Site
+from drkit.verify.known_problems import failed_trials, known_problems
+from drkit.verify.recoverability import assess_recoverability
+
+
+def gather_facts(site: Site, clock: Clock, reporter: Reporter, deliveries: Iterable[Finding] = ()) -> StatusFacts:
+    """Return the current facts. A vault or copy that cannot be read is a fact, not an exception.
+
+    Args:
+        deliveries: the reasons why a failure might not reach the user.
+    """
+    config = site.config
+    cluster = config.cluster.name
+
+    # Read the records first: a backup that is sealed after the vaults were listed would look missing.
+    recorded = read_all_recorded_archives(site.vaults, cluster)
+    listings = list_vaults(site.slug, site.vaults)
+    now = clock.now()
+
+    # One catalog, as three readers see it: drkit copy takes it as listed, a restore needs to know which archives were
+    # pruned, and the verdict counts only regular backups.
+    listed_catalog = build_catalog(site.slug, listings.listings, site.verifier)
+    restorable_catalog = explain_missing_archives(listed_catalog, config.retention, recorded)
+    catalog, descriptor = read_regular_points(site, restorable_catalog, listings, recorded)
+
+    backups = assess_recoverability(config, catalog, now, descriptor)
+    source_names = [source.source for source in backups.sources]
+    newest_archives = find_newest_archives(catalog, backups)
+
+    trials = failed_trials(cluster).read()
+    restore_skipped = frozenset(name for name in source_names if config.verify.skips_restore(name))
+
+    return StatusFacts(
+        now=now,
+        # What is backed up.
+        status=backups,
+        points=describe_points(catalog, only_read={*trials, *restore_skipped}),
+        history=read_backup_history(cluster, catalog.points, source_names, now),
+        shrinkage=tuple(unaccepted_losses(catalog.points)),
+        continuous=read_continuous_status(site, reporter),
+        # Where it is stored.
+        vaults=tuple(read_vault_facts(name, config, listings, catalog, now) for name in site.vaults),
+        vault_error=listings.fatal_error,
+        unused_vaults=find_unused_vaults(config, descriptor),
+        copies=read_copy_facts(site, listed_catalog),
+        onsite_vaults=find_onsite_vaults(config, newest_archives),
+        one_account=tuple(check_one_account(config, newest_archives)),
+        # Whether it was tested.
+        failed_trials=trials,
+        restore_skipped=restore_skipped,
+        verification_failures={subject: problem.message for subject, problem in known_problems(cluster).read().items()},
+        deep_verify_interval=configured_deep_interval(config),
+        drills=read_drill_facts(cluster),
+        # Whether it can come back.
+        escrow=read_escrow_facts(config, site.file),
+        targets=read_target_findings(site, restorable_catalog, listings, recorded, reporter),
+        restores=read_restores(config),
+        full_restores=read_full_restores(config),
+        unadopted=read_unadopted_restore(config),
+        # Whether it will stay that way.
+        jobs=() if config.is_remote_control else job_records.read_job_facts(config, site.file, now),
+        scheduler=job_records.read_scheduler_facts(config),
+        deliveries=tuple(deliveries),
+    )

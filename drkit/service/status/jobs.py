@@ -1,0 +1,52 @@
+"""The scheduler and its jobs in the status. Their facts come from ``schedule/job_records.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from drkit.common.findings import Finding
+from drkit.common.text_format import format_age
+from drkit.service.monitor.job_events import DRILLS, REHEARSAL, WAL_LAG
+from drkit.service.status.facts import JobFacts, SchedulerFacts, StatusFacts
+from drkit.service.status.findings import risk
+from drkit.service.status.model import OVERDUE
+from drkit.verify.recoverability import LATE_SECONDS
+
+_SHOW_SCHEDULE = "drkit schedule show"
+
+
+def check_jobs(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each job that is failing, or that has not started although it was due."""
+    wal_is_current = bool(facts.continuous) and not any(stream.problem for stream in facts.continuous)
+
+    for job in facts.jobs:
+        # The status has just repeated the measurement of the job wal-lag, and the newer result counts.
+        has_recovered = job.kind == WAL_LAG and wal_is_current
+        seconds_late = (facts.now - job.due).total_seconds() if job.due else 0.0
+
+        if job.failing and not has_recovered:
+            yield _failing_job(job)
+        elif seconds_late > LATE_SECONDS:
+            message = f"the job {job.name} should have run {format_age(seconds_late)} ago"
+            yield risk(f"job/{job.name}/missed", message, _SHOW_SCHEDULE, code=OVERDUE)
+
+
+def _failing_job(job: JobFacts) -> Finding:
+    message = f"the job {job.name} is failing"
+    if job.summary:
+        message += f": {job.summary}"
+
+    # A drill disrupts the cluster and a rehearsal can cost money, so the hint does not start them.
+    hint = _SHOW_SCHEDULE if job.kind in {DRILLS, REHEARSAL} else f"drkit schedule once {job.name}"
+    return risk(f"job/{job.name}", message, hint)
+
+
+def check_scheduler(scheduler: SchedulerFacts | None) -> Iterator[Finding]:
+    """Yield a risk if nothing will take the next backup. A scheduler other than drkit's is not judged."""
+    if scheduler is None or scheduler.external:
+        return
+
+    if not scheduler.running:
+        yield risk("scheduler", "no scheduler is running on this machine", "drkit schedule install")
+    for name in scheduler.unscheduled_vaults:
+        yield risk(f"scheduler/{name}", f"the vault {name} has no backup schedule", "drkit init")

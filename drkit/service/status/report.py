@@ -1,0 +1,352 @@
+"""The status report, as text for a terminal and as an HTML page."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from drkit.common.clock import format_timestamp
+from drkit.common.findings import Finding
+from drkit.common.pages import PageFrame, render_page
+from drkit.common.text_format import (
+    count_shown,
+    format_age,
+    format_duration,
+    format_size,
+    format_table,
+    printable,
+    printable_message,
+)
+from drkit.service.status.facts import DrillFacts, VaultFacts
+from drkit.service.status.findings import topic_of
+from drkit.service.status.model import AssessedSource, ClusterStatus, LastVerification
+from drkit.sources.kinds import find_kind
+
+NEVER = "never"
+MAX_ROWS = 200
+
+_MAX_PER_KIND = 5
+"""Lists are shortened by kind, so that many databases do not hide the only volume."""
+
+
+class StatusTable(NamedTuple):
+    """A table of the report. The ``numeric`` columns are aligned to the right."""
+
+    heading: str
+    columns: tuple[str, ...]
+    rows: Sequence[Sequence[str]]
+    numeric: tuple[str, ...] = ()
+
+
+def render_status_text(status: ClusterStatus, *, brief: bool = False) -> Iterator[str]:
+    """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
+    yield printable(f"{status.cluster}: {status.verdict.upper()}")
+    yield from _format_findings(status.findings)
+    yield ""
+
+    activity = summarize_activity(status)
+    width = max(len(label) for label, _ in activity)
+    for label, value in activity:
+        yield printable(f"{label.ljust(width)}  {value}")
+
+    if brief:
+        yield from _format_brief_sources(status)
+        yield "all details: drkit status --verbose"
+        return
+
+    for table in build_tables(status):
+        headings = [name.upper() for name in table.columns]
+        rows = [[printable(cell) for cell in row] for row in table.rows]
+        yield ""
+        yield from format_table(headings, rows)
+
+
+def render_status_html(status: ClusterStatus, frame: PageFrame | None = None) -> str:
+    """Render the status as the console's overview, or without a frame as a self-contained page."""
+    ages = [source.age for source in status.sources if source.age is not None and not source.removed]
+    boxes = {vault.storage_box.id: vault.storage_box for vault in status.vaults if vault.storage_box}
+
+    return render_page(
+        "status.html",
+        frame,
+        status=status,
+        rpo=format_age(max(ages)) if ages else NEVER,
+        boxes=list(boxes.values()),
+        is_overdue=_is_overdue,
+        find_kind=find_kind,
+        tables=_shorten_tables(_common_tables(status)),
+    )
+
+
+def _format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+    groups = defaultdict(list)
+    for finding in findings:
+        groups[finding.severity, topic_of(finding)].append(finding)
+
+    for similar in groups.values():
+        shown = count_shown(len(similar), _MAX_PER_KIND)
+        for finding in similar[:shown]:
+            bullet = "!" if finding.is_failure else "-"
+            yield printable_message(f"  {bullet} {finding.message}")
+            yield printable_message(f"      {finding.hint}")
+
+        if len(similar) > shown:
+            yield f"    and {len(similar) - shown} more: drkit status --json"
+
+
+def summarize_activity(status: ClusterStatus) -> list[tuple[str, str]]:
+    """Return a label and a value for the last verifications, the RTO, each WAL archive and the escrow bundle."""
+    rto = "not measured"
+    if status.full_restores:
+        latest = status.full_restores[0]
+        rto = f"{format_duration(latest.seconds)} ({latest.target}, {_ago(status, latest.started)})"
+
+    entries = [
+        ("last verification", _format_verification(status, status.verified)),
+        ("last deep verification", _format_verification(status, status.verified_by_a_restore)),
+        ("RTO of a full restore", rto),
+    ]
+
+    for stream in status.continuous:
+        lag = "unknown" if stream.lag_seconds is None else f"{stream.lag_seconds} s"
+        entries.append((f"WAL lag of {stream.source}", lag))
+
+    if status.escrow is not None:
+        exported = "none" if status.escrow.exported_at is None else _ago(status, status.escrow.exported_at)
+        if status.escrow.outdated_keys:
+            exported += ", older than the keys"
+        entries.append(("escrow bundle", exported))
+
+    return entries
+
+
+def _format_brief_sources(status: ClusterStatus) -> Iterator[str]:
+    rows_by_kind = defaultdict(list)
+    for source in status.sources:
+        if source.unknown:
+            age = "not known"
+        else:
+            age = _format_backup_age(source) or _format_newest_point(source)
+        rows_by_kind[source.kind].append([printable(source.source), age, _format_source_verification(status, source)])
+
+    rows = []
+    for kind, similar in rows_by_kind.items():
+        shown = count_shown(len(similar), _MAX_PER_KIND)
+        rows += similar[:shown]
+        if len(similar) > shown:
+            rows.append([printable(f"{kind}/… ({len(similar) - shown} more)"), "", ""])
+
+    if rows:
+        yield ""
+        yield from format_table(["SOURCE", "BACKUP AGE", "VERIFIED"], rows)
+
+
+def build_tables(status: ClusterStatus) -> Iterator[StatusTable]:
+    """Yield all non-empty tables, each limited to ``MAX_ROWS`` rows."""
+    yield from _shorten_tables([_sources_table(status), *_common_tables(status), _jobs_table(status)])
+
+
+def _common_tables(status: ClusterStatus) -> list[StatusTable]:
+    """Return the tables that the text and the page share."""
+    return [
+        _vaults_table(status),
+        _copies_table(status),
+        _coverage_table(status),
+        _storage_boxes_table(status),
+        _drills_table(status),
+        _restores_table(status),
+    ]
+
+
+def _shorten_tables(tables: Sequence[StatusTable]) -> Iterator[StatusTable]:
+    for table in tables:
+        shown = count_shown(len(table.rows), MAX_ROWS)
+        rows = list(table.rows[:shown])
+
+        omitted = len(table.rows) - len(rows)
+        if omitted:
+            empty_cells = [""] * (len(table.columns) - 1)
+            rows.append((f"and {omitted} more: drkit status --json", *empty_cells))
+
+        if rows:
+            yield table._replace(rows=rows)
+
+
+def _format_verification(status: ClusterStatus, verified: LastVerification | None) -> str:
+    return NEVER if verified is None else f"{_ago(status, verified.at)}, of {verified.point}"
+
+
+def _ago(status: ClusterStatus, moment: datetime | None) -> str:
+    return NEVER if moment is None else f"{format_age((status.at - moment).total_seconds())} ago"
+
+
+def _sources_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            source.source,
+            _format_newest_point(source),
+            _format_backup_age(source),
+            "removed" if source.removed else format_age(source.age_limit),
+            format_size(source.size) if source.point else "",
+            _format_source_verification(status, source),
+        )
+        for source in status.sources
+    ]
+
+    headings = ("source", "newest complete backup", "age", "limit", "size", "verified")
+    return StatusTable("Sources", headings, rows, numeric=("age", "limit", "size"))
+
+
+def _format_backup_age(source: AssessedSource) -> str:
+    if source.age is None:
+        return ""
+
+    age = format_age(source.age)
+    return f"TOO OLD: {age}" if _is_overdue(source) else age
+
+
+def _format_source_verification(status: ClusterStatus, source: AssessedSource) -> str:
+    """Name the method, because ``verify --deep`` loads only dumps into a server."""
+    if source.verified_at is None:
+        return NEVER
+
+    method = "restored" if find_kind(source.kind).restores_to_verify else "read"
+    return f"{_ago(status, source.verified_at)}, {method}"
+
+
+def _format_newest_point(source: AssessedSource) -> str:
+    if source.unknown:
+        message = "not known: the vault is unavailable"
+        return f"{source.point}; newer ones are {message}" if source.point else message
+    return source.point or "NEVER BACKED UP"
+
+
+def _is_overdue(source: AssessedSource) -> bool:
+    comparable = not source.removed and not source.unknown
+    return comparable and source.age is not None and source.age > source.age_limit
+
+
+def _vaults_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            vault.name,
+            _format_reachability(vault),
+            str(vault.points),
+            vault.schedule or "none",
+        )
+        for vault in status.vaults
+    ]
+
+    headings = ("vault", "reachable", "recovery points", "schedule")
+    return StatusTable("Vaults", headings, rows, numeric=("recovery points",))
+
+
+def _format_reachability(vault: VaultFacts) -> str:
+    if vault.reachable:
+        return vault.error or "yes"  # it may have no repository yet
+    if vault.busy:
+        return f"in use: {vault.error}"
+    return f"NO: {vault.error}"
+
+
+def _copies_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            copy.name,
+            str(copy.points),
+            copy.newest or ("UNREADABLE" if copy.error else "none"),
+            _ago(status, copy.copied) if copy.copied else "",
+            format_timestamp(copy.locked_until) if copy.locked_until else "",
+        )
+        for copy in status.copies
+    ]
+
+    headings = ("locked copy", "recovery points", "newest", "copied", "locked until")
+    return StatusTable("Locked copies", headings, rows, numeric=("recovery points",))
+
+
+def _coverage_table(status: ClusterStatus) -> StatusTable:
+    coverages = {vault.name: vault.coverage for vault in status.vaults if vault.coverage}
+    rows = [
+        (
+            name,
+            f"{coverage.read} of {coverage.archives} archives",
+            f"{format_size(coverage.read_size)} of {format_size(coverage.size)}",
+            format_age(coverage.period),
+            _ago(status, coverage.last_read),
+            _ago(status, coverage.oldest_read),
+        )
+        for name, coverage in coverages.items()
+        if coverage.archives
+    ]
+
+    headings = ("vault", "read and intact", "size", "within", "last read", "oldest read")
+    return StatusTable("Archives read", headings, rows, numeric=("size", "within"))
+
+
+def _storage_boxes_table(status: ClusterStatus) -> StatusTable:
+    boxes = {vault.name: vault.storage_box for vault in status.vaults if vault.storage_box}
+    rows = [
+        (vault, box.name, box.fill_level, "yes" if box.has_snapshot_plan else "NONE") for vault, box in boxes.items()
+    ]
+
+    headings = ("vault", "Storage Box", "fill level", "snapshot plan")
+    return StatusTable("Storage Boxes", headings, rows)
+
+
+def _drills_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            drill.scenario,
+            drill.outcome,
+            _ago(status, drill.started),
+            *_longest_outage(drill),
+        )
+        for drill in status.drills
+    ]
+
+    headings = ("drill", "last verdict", "when", "longest outage", "window")
+    return StatusTable("Drills", headings, rows, numeric=("longest outage", "window"))
+
+
+def _longest_outage(drill: DrillFacts) -> tuple[str, str]:
+    """Return the longest outage of any probe, and that probe's window."""
+    if not drill.outages:
+        return "", ""
+
+    probe = max(drill.outages, key=lambda name: drill.outages[name])
+    return format_duration(drill.outages[probe]), format_duration(drill.windows[probe])
+
+
+def _restores_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            restore.target,
+            _ago(status, restore.started),
+            restore.outcome,
+            format_duration(restore.seconds),
+            "" if restore.rpo_seconds is None else format_age(restore.rpo_seconds),
+            restore.mode,
+        )
+        for restore in status.restores
+    ]
+
+    headings = ("restored to", "when", "result", "duration", "measured RPO", "mode")
+    return StatusTable("Restores", headings, rows, numeric=("duration", "measured RPO"))
+
+
+def _jobs_table(status: ClusterStatus) -> StatusTable:
+    rows = [
+        (
+            job.name,
+            "FAILING" if job.failing else "ok",
+            _ago(status, job.succeeded),
+            format_timestamp(job.due) if job.due else "",
+        )
+        for job in status.jobs
+    ]
+
+    headings = ("job", "status", "last success", "next run")
+    return StatusTable("Jobs", headings, rows)

@@ -1,0 +1,87 @@
+"""The sources in the status: whether each has a complete and recent backup, and what has none at all."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+from drkit.common.findings import Finding
+from drkit.common.text_format import format_age
+from drkit.common.values import Ref
+from drkit.config.sections import WAL
+from drkit.service.status.facts import StatusFacts
+from drkit.service.status.findings import loss, note, risk
+from drkit.service.status.model import OVERDUE, AssessedSource
+from drkit.vault.points.descriptor import OK
+from drkit.verify.recoverability import UNSCHEDULED_SECONDS, max_age
+
+
+def assess_sources(facts: StatusFacts) -> tuple[AssessedSource, ...]:
+    """Give each source its age limit, which follows from its vault's schedule and from how long a backup takes."""
+    intervals = {vault.name: vault.every for vault in facts.vaults}
+    unreachable = {vault.name for vault in facts.vaults if not vault.reachable}
+
+    # A point is sealed only after all its sources, so each source has to wait for the others.
+    seconds_by_point: defaultdict[str | None, float] = defaultdict(float)
+    for source in facts.status.sources:
+        seconds_by_point[source.point] += source.seconds or 0.0
+
+    assessed = []
+    for source in facts.status.sources:
+        limit = round(max_age(intervals.get(source.group), UNSCHEDULED_SECONDS, seconds_by_point[source.point]))
+        looks_overdue = source.age is None or source.age > limit
+        may_have_newer_backup = (source.vault or source.group) in unreachable
+        assessed.append(
+            AssessedSource(**dict(source), age_limit=limit, unknown=looks_overdue and may_have_newer_backup)
+        )
+
+    return tuple(assessed)
+
+
+def select_judgeable_sources(facts: StatusFacts, sources: Iterable[AssessedSource]) -> list[AssessedSource]:
+    """Leave out the sources whose backups may be in an unreachable vault, or only in a locked copy.
+
+    They would be called lost without proof. The vaults have a finding in both cases, so the verdict is not "safe".
+    """
+    if facts.usable_copy and not facts.points:
+        return []
+
+    return [source for source in sources if not source.unknown]
+
+
+def check_sources(sources: Iterable[AssessedSource]) -> Iterator[Finding]:
+    """Yield at most one finding for each source."""
+    for source in sources:
+        name = source.source
+        subject = f"source/{name}"
+
+        if source.removed:
+            yield note(subject, f"{name} no longer exists; retention still applies to its backups", "drkit points")
+        elif source.age is None:
+            cause = f": {source.error}" if source.error else ""
+            yield loss(subject, f"{name} has no complete backup{cause}", "drkit backup")
+        elif source.age > source.age_limit:
+            age = f"{format_age(source.age)} old (limit {format_age(source.age_limit)})"
+            cause = f"; the last run failed: {source.error}" if source.error else ""
+            yield risk(subject, f"the newest complete backup of {name} is {age}{cause}", "drkit backup", code=OVERDUE)
+        elif source.result and source.result != OK:
+            message = f"the last backup of {name} is incomplete: {source.error or source.result}"
+            yield risk(subject, message, "drkit backup")
+
+
+def check_uncovered_volumes(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each claim that the newest backup of the cluster saw, and that no source covers."""
+    for volume in facts.status.volumes:
+        claim = Ref(volume.namespace, volume.claim)
+        hint = f"drkit init  # or --skip-volume {claim}"
+        yield risk(f"volume/{claim}", f"the volume {volume} is not backed up", hint)
+
+
+def check_wal_archiving(facts: StatusFacts) -> Iterator[Finding]:
+    """Yield a risk for each WAL archive with a problem, unless its vault is only locked at the moment."""
+    if any(vault.name == WAL and vault.busy for vault in facts.vaults):
+        return
+
+    for stream in facts.continuous:
+        if stream.problem:
+            yield risk(f"wal/{stream.source}", f"{stream.source}: {stream.problem}", stream.hint)

@@ -1,0 +1,54 @@
+"""``drkit status``: the age and the result of each source."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from drkit.common.findings import Severity
+from drkit.service.status.assess import assess_status
+from drkit.service.status.model import AT_RISK, SAFE
+from drkit.vault.points.descriptor import UncoveredVolume
+from tests.support.builders import NOON, failed, point, source
+from tests.support.monitor.facts import GOOD_POINT, HOUR, finding_keys, make_facts
+
+
+@pytest.mark.parametrize(
+    ("hours", "verdict"), [(7, SAFE), (8, AT_RISK)], ids=["within its schedule and an hour", "beyond"]
+)
+def test_age_limit_follows_the_vault_schedule(hours: int, verdict: str) -> None:
+    """A six-hour schedule allows seven hours, to cover the run itself."""
+    assert assess_status(make_facts(point(NOON + HOUR - hours * HOUR, verified="restored"))).verdict == verdict
+
+
+def test_age_limit_allows_for_long_runs() -> None:
+    first = source(started="2026-03-01T05:00:00Z", ended="2026-03-01T06:00:00Z")
+    second = source("database/other", started="2026-03-01T06:00:00Z", ended="2026-03-01T07:00:00Z")
+    result = assess_status(make_facts(point(NOON - 7 * HOUR, [first, second], verified="restored")))
+    assert result.verdict == SAFE
+    assert result.sources[0].age_limit == (6 + 4) * 3600
+
+
+def test_failed_source_is_a_risk_even_with_a_recent_backup() -> None:
+    older = point(NOON - HOUR, verified="restored")
+    result = assess_status(make_facts(point(NOON, [failed("database/billing"), source("database/other")]), older))
+    assert "source/database/billing" in finding_keys(result, AT_RISK)
+    assert any("the server went away" in reason for reason in result.reasons)
+
+
+def test_dropped_database_is_not_a_risk() -> None:
+    """A database whose server was unreachable does not count as dropped."""
+    before = point(NOON - 30 * HOUR, [source(), source("database/ns/c/old", kind="database")], verified="restored")
+    result = assess_status(make_facts(GOOD_POINT, before))
+    assert result.verdict == SAFE
+    assert finding_keys(result, Severity.NOTE) == ["source/database/ns/c/old"]
+    unreachable = point(NOON, [source(), failed("database/ns/c")], verified="restored")
+    assert "source/database/ns/c/old" in finding_keys(assess_status(make_facts(unreachable, before)), AT_RISK)
+
+
+def test_volume_without_a_backup_is_a_risk() -> None:
+    volume = UncoveredVolume(namespace="a", claim="data", size="1Gi", storage_class="local-path", used_by=())
+    baseline = make_facts(GOOD_POINT)
+    result = assess_status(replace(baseline, status=baseline.status.replace(volumes=(volume,))))
+    assert finding_keys(result, AT_RISK) == ["volume/a/data"]
