@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
+
+from pydantic import computed_field
 
 from drkit.audit.failover.machine_settings import (
     balancer_steps,
@@ -41,6 +44,17 @@ class HardenReport(Value):
     plan: bool
     drifted: int
     patches: tuple[PatchResult, ...]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        counts = Counter(patch.state for patch in self.patches)
+        states = ", ".join(f"{count} {name}" for name, count in counts.items())
+        text = f"{len(self.patches)} patches and files: {states}"
+
+        failures = [f"{patch.subject} {patch.state}" for patch in self.patches if not patch.in_effect]
+        return f"{text}; {', '.join(failures)}" if failures else text
 
 
 def harden_cluster(config: Config, file: Path, reporter: Reporter, *, plan: bool) -> HardenReport:

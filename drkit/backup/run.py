@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
+from pydantic import computed_field
+
 from drkit.backup.create_point import BackupOutcome, create_point
 from drkit.backup.source_history import SourceEvent, backup_event, record_event
 from drkit.browse.inspect_points import PublicDescriptor, public_descriptor
@@ -61,6 +63,20 @@ class BackupReport(Value):
     @property
     def has_failures(self) -> bool:
         return bool(self.incomplete_in) or any(stream.error for stream in self.continuous.values())
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        if self.point is None:
+            return "there was nothing to back up"
+
+        text = f"recovery point {self.id}, {len(self.point.sources)} sources"
+        if self.complete:
+            return text
+
+        failed = [source.name for source in self.point.sources if not source.ok]
+        return f"{text}; incomplete: {', '.join(failed)}"
 
 
 def backup(site: Site, request: BackupRequest, confirm: Confirm, reporter: Reporter) -> BackupReport:

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, show_json
-from drkit.common.errors import UsageError
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, reporter, show_json
+from drkit.common.errors import SourceFailed, UsageError
 
 _CONFIG_HELP = "Configuration file. Default: the existing one, or ~/.config/drkit/drkit.yaml."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
@@ -62,21 +62,25 @@ def init(
     shows the status. Run it again to add what is missing. Stores $HCLOUD_TOKEN, $NOTIFY_URL (an Apprise URL) and
     $PING_URL (a dead man's switch) in files; on a terminal, asks for them.
     """
-    from drkit.cli.init_dialog import InitRequest, default_config, run_init
+    from drkit.cli.init_dialog import TerminalDialog, show_result
     from drkit.config.model import config_schema
     from drkit.setup.complete_config import SetupChoices
     from drkit.setup.discover import InitOptions, SshLogin
+    from drkit.setup.request import InitRequest, default_config
+    from drkit.setup.run import run_init
 
     if schema:
         show_json(config_schema())
         return
+
     _check_database_option(database, kubeconfig)
     if kubernetes and (database or external):
         raise UsageError("--kubernetes cannot be combined with --database or --external-schedule")
-    login = SshLogin(ssh_user, _absolute(ssh_key), _absolute(ssh_known_hosts), ssh_port)
+
+    login = SshLogin(user=ssh_user, key=_absolute(ssh_key), known_hosts=_absolute(ssh_known_hosts), port=ssh_port)
     request = InitRequest(
-        to=config_file or default_config(),
-        options=InitOptions(name, kubeconfig, login, vault),
+        file=config_file or default_config(),
+        options=InitOptions(name=name, kubeconfig=kubeconfig, login=login, vault=vault),
         database=database,
         choices=SetupChoices(
             offsite=offsite,
@@ -92,15 +96,20 @@ def init(
         kubernetes=kubernetes,
         config_only=config_only,
         force=force,
-        as_json=as_json,
-        no_input=no_input,
     )
-    run_init(request)
+
+    result = run_init(request, TerminalDialog(as_json=as_json, no_input=no_input), reporter())
+
+    show_result(result, as_json=as_json)
+    if any(step.is_failure for step in result.steps):
+        raise typer.Exit(SourceFailed.exit_code)
 
 
 def _check_database_option(database: str, kubeconfig: Path | None) -> None:
+    # These characters would mean a connection string, whose password does not belong on a command line.
     if not re.fullmatch(r"[^/=@]{0,63}", database):
         raise UsageError("--database: expected a short name such as shop", "put the connection string in $DATABASE_URL")
+
     if database and kubeconfig:
         raise UsageError("--database and --kubeconfig cannot be combined", "add the database to drkit.yaml afterwards")
 

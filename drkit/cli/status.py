@@ -166,6 +166,6 @@ def notify(
         notifier = Notifier(site.config, SystemClock(), progress)
         message = notifier.send_test() if test else notifier.notify_status(read_status(site, progress).status)
     if as_json:
-        show_json({"sent": message})
+        show_json({"sent": message, "summary": message.title if message else "nothing new to report"})
         return
     print_line("nothing new to report" if message is None else f"{message.title}\n{message.body}")

@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass, field
 
 from drkit.common import process
-from drkit.common.errors import DrkitError
+from drkit.common.errors import DrkitError, HostKeyError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import unexpected_error
 
 DEFAULT_TIMEOUT = 60.0
+UNTRUSTED_HOST_KEY = "untrusted-host-key"
+"""The code of a check that met an unknown or changed host key."""
 
 _MAX_CONCURRENT = 12
 _TIMEOUT_HINT = "check the host, the network connection and this machine's load, then try again"
@@ -53,6 +55,8 @@ class CheckSpec:
     timeout_exit_code: int = 3
     _: KW_ONLY
     warn_only: bool = False
+    depends_on: str = ""
+    """The name of the check that tests the connection which this one needs."""
 
 
 @dataclass
@@ -110,6 +114,8 @@ def run_check(check: CheckSpec) -> Finding:
     """Run a check in the current thread and convert any error to a result."""
     try:
         result = check.action()
+    except HostKeyError as error:
+        result = Finding.from_error(error).replace(code=UNTRUSTED_HOST_KEY)
     except DrkitError as error:
         result = Finding.from_error(error)
     except process.DeadlineExceeded as error:
@@ -125,5 +131,5 @@ def run_check(check: CheckSpec) -> Finding:
 
 def _name_finding(check: CheckSpec, finding: Finding) -> Finding:
     if check.warn_only and finding.is_failure:
-        finding = warning(finding.message, finding.hint)
+        finding = warning(finding.message, finding.hint).replace(code=finding.code)
     return finding.replace(subject=check.name)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
-from pydantic import Field
+from pydantic import Field, computed_field
 
 from drkit.common import process, state
 from drkit.common.clock import Clock
@@ -23,6 +23,7 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.progress import Reporter
+from drkit.common.text_format import format_size
 from drkit.common.values import Timestamp, Value
 from drkit.config.copy_section import CopyConfig
 from drkit.config.sections import WAL
@@ -80,6 +81,13 @@ class CopyReport(Value):
     @property
     def errors(self) -> list[DrkitError]:
         return [error for result in self.copies.values() for error in result.errors]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        sizes = {name: sum(item.sent for item in result.items) for name, result in self.copies.items()}
+        return ", ".join(f"{name}: {format_size(size)} uploaded" for name, size in sizes.items())
 
 
 def copy_backups(site: Site, request: CopyRequest, clock: Clock, reporter: Reporter) -> CopyReport:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
+from pydantic import computed_field
+
 from drkit.backup import prepare_vaults
 from drkit.backup.linked_repositories import prune_linked, require_linked_archives
 from drkit.common.clock import Clock
@@ -45,6 +47,15 @@ class PruneReport(Value):
 
     plan: bool
     vaults: dict[str, PruneResult]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        verb = "would be removed" if self.plan else "removed"
+        return ", ".join(
+            f"{name}: {len(vault.removed)} points {verb}, {len(vault.kept)} kept" for name, vault in self.vaults.items()
+        )
 
 
 def prune(site: Site, clock: Clock, reporter: Reporter, *, plan: bool = False) -> PruneReport:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
 
-from pydantic import Field
+from pydantic import Field, computed_field
 
 from drkit.cluster.kube.api import KubeApi
 from drkit.cluster.kube.client import connect
@@ -54,6 +54,17 @@ class StoppedRehearsals(Value):
     skipped: tuple[str, ...] = ()
     """The other targets that could not be checked."""
     exit_code: int = 0
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        if self.failed:
+            failures = [f"{target}: {message}" for target, message in self.failed.items()]
+            return f"an expired rehearsal may remain on {'; '.join(failures)}"
+
+        removed = sum(len(resources) for resources in self.reaped.values())
+        return f"{removed} expired resources removed" if removed else "nothing has expired"
 
 
 def list_rehearsals(config: Config) -> ActiveRehearsals:

@@ -138,6 +138,14 @@ class RestoreReport(Value):
         """The newest recovery point that the restore read."""
         return max((source.point for source in self.sources), default="")
 
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        verb = "restored" if self.finished else "did not finish restoring"
+        text = f"{verb} {self.point} in {self.rto_seconds:.0f} s, mode {self.mode}"
+        return f"{text}; not verified: {', '.join(self.unverified)}" if self.unverified else text
+
 
 def open_tasks(findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings that need an action, most urgent first."""

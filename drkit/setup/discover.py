@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 from typing import Any, TypeVar
@@ -51,6 +52,11 @@ AUTHORIZED_KEYS_FILE = "vault-keys.pub"
 """ssh-copy-id requires this suffix."""
 TOKEN_FILE = "hcloud.token"  # noqa: S105 - a name
 PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
+
+NO_NODES = "no-nodes"
+"""The code of a finding that explains why the nodes could not be listed."""
+NO_TOKEN = "no-token"  # noqa: S105 - a code
+"""The code of the finding that $HCLOUD_TOKEN is not set."""
 
 _API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_seconds=10.0, attempts=1)
 _LOGIN_SECONDS = 20.0
@@ -148,14 +154,14 @@ class _Search:
     def __init__(self) -> None:
         self.missing: list[Finding] = []
 
-    def attempt(self, subject: str, lookup: Callable[[], T], default: T) -> T:
+    def attempt(self, subject: str, lookup: Callable[[], T], default: T, *, code: str = "") -> T:
         """Return the result of ``lookup``. If it fails, record the failure and return ``default``."""
         try:
             return lookup()
         except DrkitError as error:
-            self.missing.append(Finding.from_error(error, subject))
+            self.missing.append(Finding.from_error(error, subject).replace(code=code))
         except process.DeadlineExceeded as error:
-            self.missing.append(Finding(subject=subject, message=str(error)))
+            self.missing.append(Finding(code=code, subject=subject, message=str(error)))
         return default
 
 
@@ -163,7 +169,7 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     """Discover everything that can be found, and record the rest as missing."""
     search = _Search()
     file, kube = _find_api(options, search)
-    nodes: list[NodeView] = search.attempt("nodes", lambda: NodeView.read_all(kube), []) if kube else []
+    nodes: list[NodeView] = search.attempt("nodes", lambda: NodeView.read_all(kube), [], code=NO_NODES) if kube else []
     machines = inventory.merge_members((), nodes)
     login = options.login
     reached = _find_reachable(machines, login, search)
@@ -199,10 +205,10 @@ def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpA
     if not existing:
         searched = ", ".join(map(str, kubeconfig_candidates(options)))
         hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
-        search.missing.append(Finding(subject="kubeconfig", message=f"looked for {searched}", hint=hint))
+        search.missing.append(Finding(code=NO_NODES, subject="kubeconfig", message=f"looked for {searched}", hint=hint))
         return None, None
     for file in existing:
-        kube = search.attempt(f"kubeconfig {file}", lambda file=file: _connect(file), None)  # type: ignore[misc]
+        kube = search.attempt(f"kubeconfig {file}", partial(_connect, file), None, code=NO_NODES)
         if kube is not None:
             return file.absolute(), kube
     return existing[0].absolute(), None
@@ -285,7 +291,7 @@ def _discover_project(options: InitOptions, machines: Sequence[NodeView], search
     if not token:
         hint = f"if the servers are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
         search.missing.append(
-            Finding(subject="Hetzner Cloud project", message=f"${TOKEN_VARIABLE} is not set", hint=hint)
+            Finding(code=NO_TOKEN, subject="Hetzner Cloud project", message=f"${TOKEN_VARIABLE} is not set", hint=hint)
         )
         return None
     register_secret(token)

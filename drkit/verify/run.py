@@ -98,6 +98,23 @@ class VerifyReport(Value, arbitrary_types_allowed=True):
     def unreachable(self) -> list[str]:
         return [error.message for error in self.access_errors]
 
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        checked = self.checked
+        failures = [f"{item.subject}: {item.problems[0]}" for item in checked if item.problems]
+        if failures:
+            return f"{len(failures)} of {len(checked)} failed; {'; '.join(failures)}"
+
+        omissions = [f"{subject}: a restore will leave out {objects[0]}" for subject, objects in self.refused.items()]
+        if omissions:
+            return "; ".join(omissions)
+
+        if self.read_not_restored:
+            return f"{len(checked)} checked; {READ_NOT_RESTORED}: {', '.join(self.read_not_restored)}"
+        return f"{len(checked)} checked, all passed"
+
 
 def verify(site: Site, request: VerifyRequest, reporter: Reporter) -> VerifyReport:
     """Verify the backups, and record the outcome in the vaults and for ``drkit status``.

@@ -47,6 +47,7 @@ _HTTP_TIMEOUT_SECONDS = 8.0
 _RETRY_SECONDS = 0.5
 _HTTP_PORT = 80
 _REPORT_KEYS = (
+    "summary",
     "rto_seconds",
     "point",
     "report",

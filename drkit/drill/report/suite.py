@@ -12,7 +12,7 @@ from drkit.common.text_format import format_duration, format_table, printable
 from drkit.common.values import Value
 from drkit.drill.report.verdict_text import NO_VALUE, verdict_headline
 from drkit.drill.resolved_scenario import Drill, drill_name
-from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, Verdict
+from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, PASSED, Verdict
 
 NIGHTLY = "nightly"
 CLAIMS = "claims"
@@ -57,6 +57,21 @@ class SuiteResult(Value):
     @property
     def exit_code(self) -> int:
         return 0 if self.outcome == SKIPPED else EXIT_CODES[self.outcome]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        parts = [f"suite {self.suite}: {self.outcome}, {len(self.verdicts) + len(self.not_run)} drills"]
+
+        for verdict in self.verdicts:
+            if verdict.outcome != PASSED:
+                reason = f": {verdict.reasons[0]}" if verdict.reasons else ""
+                cause = f", mostly {verdict.cause}" if verdict.cause else ""
+                parts.append(f"{verdict.scenario} {verdict.outcome}{reason}{cause}")
+
+        parts += [f"{entry.scenario} not run: {entry.reason}" for entry in self.not_run if entry.state != SKIPPED]
+        return "; ".join(parts)
 
 
 def render_suite(suite: SuiteResult) -> list[str]:

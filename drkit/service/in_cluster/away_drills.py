@@ -20,12 +20,12 @@ from drkit.common.waiting import NotReady, wait_for
 from drkit.config.model import Config
 from drkit.drill import history
 from drkit.drill.report.suite import SuiteResult
+from drkit.service.command_output import CommandOutput, summarize_run
 from drkit.service.in_cluster.chart_release import AWAY_DRILLS, ChartRelease
 from drkit.service.monitor.job_events import DRILLS, JobOutcome
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import FinishedRun
 from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
-from drkit.service.schedule.job_summaries import summarize_run
 from drkit.service.schedule.jobs import ScheduledJob, find_job, require_job
 from drkit.service.schedule.run_jobs import run_until_signal
 from drkit.vault.points.archive_names import slug
@@ -129,7 +129,7 @@ def _combine(returned: DrillReturn) -> FinishedRun:
     return result.replace(
         outcome=JobOutcome.FAILED if suite.exit_code else JobOutcome.DONE,
         exit_code=suite.exit_code,
-        summary=summarize_run(DRILLS, suite.exit_code, json.dumps(to_document(suite)).encode(), ""),
+        summary=summarize_run(CommandOutput(summary=suite.summary), suite.exit_code),
     )
 
 

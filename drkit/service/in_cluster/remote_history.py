@@ -15,6 +15,7 @@ from drkit.common.progress import Reporter
 from drkit.common.values import Value, from_document
 from drkit.common.waiting import NotReady, wait_for
 from drkit.config.in_pod import UPDATE_HINT
+from drkit.service.command_output import CommandOutput
 from drkit.service.in_cluster.chart_release import ChartRelease, job_component
 from drkit.service.schedule.job_records import FinishedRun
 from drkit.service.schedule.overview import JobOverview, ScheduleOverview
@@ -90,8 +91,8 @@ def _query(release: ChartRelease, arguments: Sequence[str], declared: type[T]) -
     result = release.run([*arguments, "--json"])
     try:
         document = json.loads(result.stdout)
-        if error := document.get("error"):
-            raise DrkitError(f"in the cluster: {error['message']}", error["hint"])
+        if error := from_document(CommandOutput, document).error:
+            raise DrkitError(f"in the cluster: {error.message}", error.hint)
         return from_document(declared, document)
     except ValueError as cause:
         reason = tail(result.stderr) if result.status else "it has another version than this one"

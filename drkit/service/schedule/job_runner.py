@@ -16,17 +16,13 @@ from drkit.common.errors import Interrupted
 from drkit.common.progress import Log, LogLevel
 from drkit.common.text_format import format_duration
 from drkit.common.values import to_document
+from drkit.service.command_output import CommandOutput, parse_output, summarize_run
 from drkit.service.monitor.job_events import JobChange, JobEvent, JobListener, JobOutcome, classify_change
 from drkit.service.schedule import job_process, job_records
 from drkit.service.schedule.job_logs import JobLogs, LogLine
 from drkit.service.schedule.job_process import JobProcessResult
 from drkit.service.schedule.job_queue import JobQueue
 from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore
-from drkit.service.schedule.job_summaries import (
-    is_transient_failure,
-    reported_shrinkage,
-    summarize_run,
-)
 from drkit.service.schedule.jobs import DueRun, ScheduledJob
 
 _CATCHING_UP = "starting one catch-up run"
@@ -227,18 +223,20 @@ class JobRunner:
         except OSError as error:
             message = f"the job could not be started: {error.strerror or error}"
             return {"outcome": JobOutcome.FAILED, "exit_code": None, "summary": message}
+
+        output = parse_output(result.stdout)
         return {
             "outcome": result.outcome,
             "exit_code": result.status,
-            "summary": self._summarize(result),
-            "transient": is_transient_failure(result.stdout),
-            "shrinkage": reported_shrinkage(result.stdout),
+            "summary": self._summarize(result, output),
+            "transient": output.is_transient_failure,
+            "shrinkage": output.shrinkage,
         }
 
-    def _summarize(self, result: JobProcessResult) -> str:
+    def _summarize(self, result: JobProcessResult, output: CommandOutput) -> str:
         if result.outcome is JobOutcome.TIMED_OUT:
             return f"terminated after its limit of {format_duration(self.job.limit)}"
-        return summarize_run(self.job.kind, result.status, result.stdout, result.last_message)
+        return summarize_run(output, result.status, result.last_message)
 
     def finish(self, result: FinishedRun) -> None:
         """Save and report the result of the running job."""

@@ -56,6 +56,12 @@ _RESTRICTED = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("
 SecretGroups = dict[str, dict[str, bytes]]
 
 
+class _StoredSetup(Value):
+    """The part of ``PodSetup`` that is read back. Another version of drkit may have written the rest."""
+
+    restore: str
+
+
 def update_secrets(file: Path) -> bool:
     """Create or update the namespace and the Secrets. Restart the Deployment's pod and return True if they changed.
 
@@ -71,7 +77,11 @@ def update_secrets(file: Path) -> bool:
     stored = {group: fields.strings(get_if_exists(release.api, path), "data") for group, path in paths.items()}
     restore = query_restore_id(release.api)
     stored_setup = base64.b64decode(stored["setup"].get(SETUP_KEY, ""))
-    if restore != config.cluster.restored_by and stored_setup and json.loads(stored_setup)["restore"] != restore:
+    if (
+        restore != config.cluster.restored_by
+        and stored_setup
+        and _StoredSetup.model_validate_json(stored_setup).restore != restore
+    ):
         # New Secrets would start its pods.
         raise PreflightFailed(f"restore {restore} has built this cluster, and it is not adopted", "drkit adopt")
     delegated = base64.b64decode(stored["databases"].get(DATABASES_SIGNING_KEY, ""))

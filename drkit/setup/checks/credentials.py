@@ -140,7 +140,9 @@ def _others_can_write(path: Path) -> bool:
 def ssh_key_checks(config: Config) -> list[CheckSpec]:
     """Return one check for each configured remote vault."""
     return [
-        CheckSpec(f"SSH key of vault {name}", partial(_check_key, name, vault), _CHECK_SECONDS)
+        CheckSpec(
+            f"SSH key of vault {name}", partial(_check_key, name, vault), _CHECK_SECONDS, depends_on=f"vault {name}"
+        )
         for name, vault in config.vaults.items()
         if vault.is_remote and name not in config.derived_vaults
     ]

@@ -131,7 +131,12 @@ def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
 def storage_box_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each vault on a Storage Box: fill level, snapshot plan, delete protection, access."""
     return [
-        CheckSpec(f"Storage Box of vault {name}", partial(_check_storage_box, config, name), warn_only=True)
+        CheckSpec(
+            f"Storage Box of vault {name}",
+            partial(_check_storage_box, config, name),
+            warn_only=True,
+            depends_on=f"vault {name}",
+        )
         for name in storage_box.vault_names(config)
     ]
 

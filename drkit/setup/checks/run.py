@@ -6,9 +6,11 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
+from pydantic import computed_field
+
 from drkit.cluster import host_keys
 from drkit.common import process
-from drkit.common.check_runner import CheckRunner, CheckSpec, passed, skipped, warning
+from drkit.common.check_runner import UNTRUSTED_HOST_KEY, CheckRunner, CheckSpec, passed, skipped, warning
 from drkit.common.errors import DrkitError, HostKeyError, NoRepository, PreflightFailed, UsageError
 from drkit.common.findings import Finding, Severity
 from drkit.common.progress import make_reporter
@@ -46,6 +48,13 @@ class CheckReport(Value):
     def exit_code(self) -> int:
         """The exit code of the first failed check, or 0."""
         return next((check.exit_code for check in self.checks if check.is_failure), 0)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def summary(self) -> str:
+        """The result in one line, for job records and notifications."""
+        errors_first = sorted(self.checks, key=lambda check: check.severity is not Severity.ERROR)
+        return "; ".join(f"{check.subject}: {check.message}" for check in errors_first)
 
 
 def run_all_checks(config: Config, file: Path) -> CheckReport:
@@ -87,19 +96,24 @@ def run_all_checks(config: Config, file: Path) -> CheckReport:
     if (config.targets or config.cluster.is_configured) and not any(check.wait().is_failure for check in running_basic):
         results += _check_restores(file)
     escrow = _check_escrow(config, file).replace(subject="escrow")
-    return CheckReport.of(_without_repeated_causes([*results, escrow]))
+    checks = [running.check for running in (*running_basic, *running_other, *security)]
+    return CheckReport.of(_without_repeated_causes([*results, escrow], checks))
 
 
-def _without_repeated_causes(results: list[Finding]) -> list[Finding]:
+def _without_repeated_causes(results: list[Finding], checks: list[CheckSpec]) -> list[Finding]:
     """Report a host key once: not for each vault on that host, and not for the other checks of these vaults."""
-    untrusted = [result for result in results if "--trust-host-key" in result.hint]
-    dependents = tuple(f" of {result.subject}" for result in untrusted)
-    first = {result.hint: result for result in reversed(untrusted)}
-    return [
-        result
-        for result in results
-        if first.get(result.hint, result) is result and (result.is_failure or not result.subject.endswith(dependents))
-    ]
+    untrusted = [result for result in results if result.code == UNTRUSTED_HOST_KEY]
+    untrusted_subjects = {result.subject for result in untrusted}
+    dependents = {check.name for check in checks if check.depends_on in untrusted_subjects}
+    first_with_hint = {result.hint: result for result in reversed(untrusted)}
+
+    kept = []
+    for result in results:
+        repeats_advice = first_with_hint.get(result.hint, result) is not result
+        is_consequence = result.subject in dependents and not result.is_failure
+        if not (repeats_advice or is_consequence):
+            kept.append(result)
+    return kept
 
 
 def run_target_checks(config: Config) -> CheckReport:

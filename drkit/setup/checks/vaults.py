@@ -104,7 +104,12 @@ def repository_checks(config: Config) -> list[CheckSpec]:
 def storage_checks(config: Config) -> list[CheckSpec]:
     """Return checks of each vault's storage. They only warn, because backups still work."""
     return [
-        CheckSpec(f"storage of vault {name}", partial(_check_storage, config, vault), warn_only=True)
+        CheckSpec(
+            f"storage of vault {name}",
+            partial(_check_storage, config, vault),
+            warn_only=True,
+            depends_on=f"vault {name}",
+        )
         for name, vault in config.vaults.items()
     ]
 

@@ -32,7 +32,12 @@ def volume_key_checks(config: Config) -> list[CheckSpec]:
     """Return one check for each remote vault that stores volumes."""
     used = {name for entry in config.volumes for name in entry.vaults}
     return [
-        CheckSpec(f"volume key of vault {name}", partial(_check_keys, config, name), _CHECK_SECONDS)
+        CheckSpec(
+            f"volume key of vault {name}",
+            partial(_check_keys, config, name),
+            _CHECK_SECONDS,
+            depends_on=f"vault {name}",
+        )
         for name, vault in config.vaults.items()
         if name in used and vault.is_remote
     ]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from drkit.cli.init_dialog import InitRequest
+from drkit.cli.init_dialog import TerminalDialog
 from drkit.cli.main import app
 from drkit.common.config_location import find_config
 from drkit.config import secrets
@@ -43,7 +43,7 @@ def risks() -> dict[str, str]:
 def init_with_answers(answers: list[str]) -> str:
     """Run ``drkit init`` as on a terminal. It must succeed, so it has to ask again after each wrong answer."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(InitRequest, "interactive", True)
+        patch.setattr(TerminalDialog, "interactive", True)
         result = CliRunner().invoke(app, ["init"], input="\n".join(answers) + "\n")
 
     assert result.exit_code == 0, result.output

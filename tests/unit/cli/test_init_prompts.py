@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from drkit.cli.init_dialog import InitRequest, run_init
+from drkit.cli.init_dialog import TerminalDialog
+from drkit.common.progress import PlainReporter
 from drkit.setup.discover import InitOptions
+from drkit.setup.request import InitRequest
+from drkit.setup.run import run_init
 
 
 def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
@@ -20,18 +23,9 @@ def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
     broken.write_text("{}")
     answers = ["n", str(absent), str(broken), "", "~/.local/state/x/kubeconfig", "production", str(tmp_path / "vaults")]
     monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))
-    monkeypatch.setattr(InitRequest, "interactive", True)
+    monkeypatch.setattr(TerminalDialog, "interactive", True)
     options = InitOptions("", environment={"KUBECONFIG": str(absent)})
-    run_init(
-        InitRequest(
-            to=config,
-            options=options,
-            database="",
-            force=False,
-            as_json=False,
-            no_input=False,
-        )
-    )
+    run_init(InitRequest(file=config, options=options), TerminalDialog(), PlainReporter())
     notices = capsys.readouterr().err
     assert f"{absent}: no such file" in notices
     assert f"found no nodes through {broken}: " in notices

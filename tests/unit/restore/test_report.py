@@ -277,3 +277,10 @@ def test_later_restore_of_a_subset_is_not_the_rto(tmp_path: Path, mode: RestoreM
         (tmp_path / f"spare/{number}.json").write_text(json.dumps(to_document(report)))
     (found,) = read_latest_restores(tmp_path, rebuild.cluster, partial(measures_rto, settings))
     assert found.mode == rebuild.mode
+
+
+def test_summary_names_what_was_not_verified() -> None:
+    report = _resumed().replace(unverified=("database/billing",))
+
+    outcome = f"restored {report.point} in {report.rto_seconds:.0f} s, mode {report.mode}"
+    assert to_document(report)["summary"] == f"{outcome}; not verified: database/billing"

@@ -12,7 +12,6 @@ from drkit.common.values import to_document
 from drkit.service.monitor.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
 from drkit.service.schedule import job_records, job_runner
 from drkit.service.schedule.job_records import FinishedRun, JobRecord
-from drkit.service.schedule.job_summaries import MAX_SUMMARY_LENGTH, summarize_run
 from drkit.service.schedule.jobs import CronSchedule, DueRun, ScheduledJob
 from drkit.service.schedule.overview import describe_job
 
@@ -177,80 +176,6 @@ def test_missed_runs_are_reported_in_one_event() -> None:
     event = job_runner.missed_event("shop", JOB, _new_record(), found, now)
     assert (event.missed, event.due, event.needs_attention) == (3, MONDAY + 2 * DAY, True)
     assert "3 runs were missed, the latest due at 2026-03-04T03:00:00Z" in event.summary
-
-
-def _verified(wrong: list[str]) -> bytes:
-    return json.dumps({"checked": [{"subject": "p1", "problems": wrong}, {"subject": "p2", "problems": []}]}).encode()
-
-
-@pytest.mark.parametrize(
-    ("kind", "status", "printed", "expected"),
-    [
-        ("verify", 0, _verified([]), "2 checked, all passed"),
-        ("verify", 13, _verified(["changed"]), "verification failed: 1 of 2 failed; p1: changed"),
-        (
-            "verify-deep",
-            3,
-            b'{"checked": [{"subject": "p1", "problems": []}], "refused": {"p1": ["index i"]}}',
-            "partial failure: p1: a restore will leave out index i",
-        ),
-        (
-            "rehearsal",
-            0,
-            b'{"point": "p1", "rto_seconds": 9, "mode": "manifests", "unverified": ["database/billing"]}',
-            "restored p1 in 9 s, mode manifests; not verified: database/billing",
-        ),
-        ("prune", 0, b'{"vaults": {"a": {"kept": {"x": ""}, "removed": []}}}', "a: 0 points removed, 1 kept"),
-        (
-            "harden",
-            3,
-            b'{"patches": [{"object": "a", "state": "unchanged"}, {"object": "b", "state": "conflict"}]}',
-            "partial failure: 2 patches and files: 1 unchanged, 1 conflict; b conflict",
-        ),
-        ("reap", 0, b'{"reaped": {"new": []}, "failed": {}}', "nothing has expired"),
-        (
-            "reap",
-            1,
-            b'{"reaped": {}, "failed": {"new": "refused"}}',
-            "unexpected error: an expired rehearsal may remain on new: refused",
-        ),
-        ("backup", 0, b'{"id": "p", "complete": true, "point": {"sources": []}}', "recovery point p, 0 sources"),
-        (
-            "backup",
-            3,
-            b'{"id": "p", "complete": false, "point": {"sources": [{"name": "database/a", "status": "failed"}]}}',
-            "partial failure: recovery point p, 1 sources; incomplete: database/a",
-        ),
-        ("backup", 10, b'{"error": {"code": 10, "message": "no answer"}}', "no answer"),
-        ("drills", 22, b'{"suite": "nightly", "outcome": "invalid", "verdicts": [], "not_run": []}', "last words"),
-        ("backup", -9, b"", "killed by signal 9: last words"),
-        ("backup", 0, b"[" * 100_000, "done"),
-        ("backup", 1, b'{"id": ', "unexpected error: last words"),
-        ("backup", 10, b'{"error": {"message": "a\\u001b[2Jb\\nc"}}', "a\N{REPLACEMENT CHARACTER}[2Jb c"),
-    ],
-)
-def test_any_output_is_summarized_in_one_line(kind: str, status: int, printed: bytes, expected: str) -> None:
-    if kind == "drills":
-        assert "suite nightly: invalid, 0 drills" in summarize_run(kind, status, printed, "last words")
-    else:
-        assert summarize_run(kind, status, printed, "last words") == expected
-
-
-def test_failed_drill_summary_includes_the_first_reason() -> None:
-    """The full report is hard to reach when the drill runs in a pod."""
-    verdicts = [
-        {"scenario": "a", "outcome": "passed", "reasons": []},
-        {"scenario": "b", "outcome": "exceeded", "reasons": ["down for 9 s", "and more"]},
-    ]
-    not_run = [{"scenario": "c", "reason": "not allowed"}]
-    printed = json.dumps({"suite": "nightly", "outcome": "exceeded", "verdicts": verdicts, "not_run": not_run}).encode()
-    line = summarize_run("drills", 20, printed, "")
-    assert line.endswith("suite nightly: exceeded, 3 drills; b exceeded: down for 9 s; c not run: not allowed")
-
-
-def test_summary_is_truncated() -> None:
-    printed = json.dumps({"error": {"message": "x" * 1_000_000}}).encode()
-    assert len(summarize_run("backup", 1, printed, "")) == MAX_SUMMARY_LENGTH
 
 
 def test_show_lists_next_run_and_last_result() -> None:

@@ -1,0 +1,221 @@
+"""The questions of ``drkit init``. Each answer is tested at once, and a wrong one is asked for again."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from drkit.cluster.k3s import KUBECONFIG
+from drkit.cluster.sql.connection import Dsn, parse_dsn
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
+from drkit.common.redaction import register_secret
+from drkit.config.loader import load_config
+from drkit.config.setup_names import find_name_owner
+from drkit.service.monitor.deliveries import backup_switches
+from drkit.setup.complete_config import SetupChoices, check_notify_url, check_ping_url, check_token
+from drkit.setup.dialog import Dialog
+from drkit.setup.discover import (
+    NO_NODES,
+    READ_TOKEN_VARIABLE,
+    TOKEN_VARIABLE,
+    DiscoveredCluster,
+    InitOptions,
+    discover_cluster,
+)
+from drkit.setup.request import InitRequest
+from drkit.setup.write_files import parse_vault_location
+from drkit.vault.borg import require_creatable
+
+_NAME = re.compile(r"\w[\w.-]{0,62}")
+_DSN_VARIABLE = "DATABASE_URL"
+_DSN_HINT = f"export {_DSN_VARIABLE}=postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
+_LIBPQ_NEEDS_PASSWORD = "no password supplied"  # noqa: S105 - a part of libpq's error
+
+
+class WorkingDsn(NamedTuple):
+    """A connection string that works, parsed and as text. It includes a password that was asked for."""
+
+    dsn: Dsn
+    text: str
+
+
+def wants_one_database(discovery: DiscoveredCluster, dialog: Dialog) -> bool:
+    """Offer to back up a single PostgreSQL database if no cluster was found."""
+    if not dialog.interactive or discovery.machines:
+        return False
+
+    question = "Back up one PostgreSQL database?"
+    if discovery.kubeconfig:  # the user probably has a cluster, which cannot be reached
+        return dialog.confirm(f"Found no nodes through {discovery.kubeconfig}. {question}", default=False)
+    return dialog.confirm(f"Found no cluster. {question}")
+
+
+def read_connection(dialog: Dialog) -> WorkingDsn:
+    """Take the connection string from $DATABASE_URL, or ask until one works.
+
+    Raises:
+        DrkitError: the variable is missing or does not work, and the user cannot be asked.
+    """
+    text = os.environ.get(_DSN_VARIABLE, "").strip()
+    if not dialog.interactive:
+        return _test_connection(text, dialog, ask_password=False)
+
+    while True:
+        if not text:
+            dialog.show("Leave the password out: drkit asks for it without showing it.")
+            text = dialog.ask("Connection string (postgresql://USER@HOST:PORT/DATABASE)")
+
+        try:
+            return _test_connection(text, dialog, ask_password=True)
+        except DrkitError as error:
+            dialog.reject(error.message)
+            text = ""
+
+
+def _test_connection(text: str, dialog: Dialog, *, ask_password: bool) -> WorkingDsn:
+    if not text:
+        raise UsageError(f"--database needs a connection string in ${_DSN_VARIABLE}", _DSN_HINT)
+
+    dsn = parse_dsn(text, "database")
+    try:
+        dsn.connect().close()
+    except psycopg.Error as error:
+        if ask_password and _LIBPQ_NEEDS_PASSWORD in str(error):
+            password = register_secret(dialog.ask_secret("Password (not shown)"))
+            return _test_connection(make_conninfo(text, password=password), dialog, ask_password=False)
+        raise ConfigurationError(f"cannot connect to {dsn.display_name}: {error}", _DSN_HINT) from error
+
+    return WorkingDsn(dsn, text)
+
+
+def ask_for_cluster(options: InitOptions, dialog: Dialog) -> DiscoveredCluster | None:
+    """Ask for a kubeconfig until one leads to nodes. Return None if the user continues without one."""
+    while answer := dialog.ask("Path of the cluster's kubeconfig (empty to skip)", default=""):
+        path = Path(os.path.expanduser(answer))  # noqa: PTH111 - Path.expanduser raises for an unknown user
+        if not os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises in an unreadable directory
+            dialog.reject(f"{path}: no such file; on a k3s server it is {KUBECONFIG}")
+            continue
+
+        discovery = discover_cluster(replace(options, kubeconfig=path))
+        if discovery.machines:
+            return discovery
+
+        cause = next((item for item in discovery.missing if item.code == NO_NODES), None)
+        if cause:
+            dialog.reject(f"found no nodes through {path}: {cause.message}", cause.hint)
+        else:
+            dialog.reject(f"found no nodes through {path}")
+
+    return None
+
+
+def choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster, dialog: Dialog) -> DiscoveredCluster:
+    """Fill in the setup's name and the vaults' location, unless options gave them.
+
+    If the user cannot be asked, a single database is backed up beside the configuration, and a cluster gets no vault.
+    """
+    default_name = discovery.database or "k3s"
+    default_directory = str(request.file.with_name("backups").absolute())
+
+    if dialog.interactive:
+        name = discovery.name or _ask_for_name(dialog, default_name, request.file)
+        vault = discovery.vault or _ask_for_vault(dialog, default_directory, for_chart=request.kubernetes)
+    else:
+        name = discovery.name or default_name
+        vault = discovery.vault
+        if discovery.database and not vault:
+            vault = default_directory
+
+    return discovery.replace(name=name, vault=vault)
+
+
+def _ask_for_name(dialog: Dialog, default: str, file: Path) -> str:
+    name = dialog.ask("Name for these backups", default=default)
+
+    while True:
+        if not _NAME.fullmatch(name):
+            dialog.reject("expected a name such as production: up to 63 letters, digits, '.', '_' or '-'")
+        elif owner := find_name_owner(name, besides=file):
+            other_file, _ = owner
+            dialog.reject(f"{other_file} already uses the name {name} on this machine")
+        else:
+            return name
+
+        name = dialog.ask("Another name")
+
+
+def _ask_for_vault(dialog: Dialog, default_directory: str, *, for_chart: bool) -> str:
+    while True:
+        if for_chart:  # its pods cannot reach a directory on this machine
+            dialog.show("Backups go to ssh://USER@HOST:PORT/./DIR.")
+            answer = dialog.ask("Store them in")
+        else:
+            dialog.show("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
+            answer = dialog.ask("Store them in", default=default_directory)
+
+        try:
+            location = parse_vault_location(answer)
+            require_creatable(location)
+        except (UsageError, PreflightFailed) as error:
+            dialog.reject(error.message, error.hint)
+            continue
+
+        if location:
+            return location
+
+
+def read_secrets(request: InitRequest, dialog: Dialog) -> SetupChoices:
+    """Return the request's choices with tokens and URLs, which are never options.
+
+    Each comes from its variable. The user is asked only for those that the configuration still needs.
+    """
+    config = load_config(request.file)
+
+    def from_environment(variable: str) -> str:
+        return request.options.environment.get(variable, "").strip()
+
+    token = from_environment(TOKEN_VARIABLE)
+    needs_target = config.cluster.is_configured and not (config.rebuild_targets or request.choices.spares)
+    if dialog.interactive and needs_target:
+        purpose = "A rebuild at Hetzner needs a Read & Write token."
+        token = _ask_until_valid(dialog, TOKEN_VARIABLE, token, purpose, partial(check_token, config))
+
+    notify_url = from_environment("NOTIFY_URL")
+    if dialog.interactive and not config.notify.urls:
+        purpose = "Failures go to an Apprise URL, such as ntfys://ntfy.sh/TOPIC."
+        notify_url = _ask_until_valid(dialog, "NOTIFY_URL", notify_url, purpose, check_notify_url)
+
+    ping_url = from_environment("PING_URL")
+    if dialog.interactive and not backup_switches(config):
+        purpose = "A service such as healthchecks.io tells you if backups stop."
+        ping_url = _ask_until_valid(dialog, "PING_URL", ping_url, purpose, check_ping_url)
+
+    read_token = from_environment(READ_TOKEN_VARIABLE)
+    return replace(request.choices, token=token, read_token=read_token, notify_url=notify_url, ping_url=ping_url)
+
+
+def _ask_until_valid(dialog: Dialog, variable: str, value: str, purpose: str, check: Callable[[str], None]) -> str:
+    """Return ``value`` or a later answer that passes ``check``, or an empty string if the user skips the secret."""
+    question = f"{variable} (not shown; empty to skip)"
+    if not value:
+        dialog.show(purpose)
+        value = dialog.ask_secret(question, default="").strip()
+
+    while value:
+        try:
+            check(value)
+        except DrkitError as error:
+            dialog.reject(error.message, error.hint)
+            value = dialog.ask_secret(question, default="").strip()
+        else:
+            return value
+
+    return ""

@@ -1,0 +1,191 @@
+"""``drkit init``: from nothing to a backup that was restored in a test, and a schedule that repeats it.
+
+Every step looks at what exists, and adds only what is missing. So after a failure, or after the cluster has changed,
+the user runs the same command again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from drkit.common.errors import UsageError
+from drkit.common.findings import Finding
+from drkit.common.progress import Reporter
+from drkit.config.sections import DsnDatabase
+from drkit.service.status.model import ClusterStatus
+from drkit.service.status.run import read_status
+from drkit.setup import config_file, questions
+from drkit.setup.chart.values import enable_chart
+from drkit.setup.checks.hetzner import probe_token
+from drkit.setup.complete_config import relocate_vaults
+from drkit.setup.dialog import Dialog
+from drkit.setup.discover import (
+    NO_TOKEN,
+    PLACEHOLDER_VAULT_URL,
+    TOKEN_VARIABLE,
+    DiscoveredCluster,
+    discover_cluster,
+)
+from drkit.setup.lock import lock_setup
+from drkit.setup.protect import SOURCES, complete_config, protect
+from drkit.setup.request import InitRequest
+from drkit.setup.vault_access import connect_vaults
+from drkit.setup.write_files import SetupRequest, SetupResult, parse_vault_location, update_schema, write_setup
+from drkit.vault.site import open_site, read_own_config
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class InitResult:
+    """What ``drkit init`` has done.
+
+    Attributes:
+        created: the new configuration and its keys; None if an existing one was completed.
+        next_step: what the user has to do, if it stopped after writing the configuration.
+        steps: the outcome of each step after that. A failed one has not stopped the others.
+        status: the status at the end; None if there is a ``next_step``.
+    """
+
+    created: SetupResult | None
+    next_step: str = ""
+    steps: tuple[Finding, ...] = ()
+    status: ClusterStatus | None = None
+
+
+def run_init(request: InitRequest, dialog: Dialog, reporter: Reporter) -> InitResult:
+    """Create or complete a setup, take the first backup, and start the jobs.
+
+    Raises:
+        UsageError: the options describe another setup than the existing configuration.
+        DrkitError: a vault cannot be reached, or nothing could be backed up.
+    """
+    file = request.file.resolve()
+
+    with lock_setup(file, "drkit init", reporter):
+        location = parse_vault_location(request.options.vault)
+        request = replace(request, options=replace(request.options, vault=location))
+
+        created = None
+        if request.force or not request.file.exists():
+            created = _create_setup(request, dialog, reporter)
+            if next_step := _find_next_step(request, created.found):
+                return InitResult(created=created, next_step=next_step)
+        else:
+            _reuse_setup(request, reporter)
+
+        if request.kubernetes:
+            enable_chart(file)
+
+        choices = questions.read_secrets(request, dialog)
+        steps = _show_steps(dialog, complete_config(file, choices, dialog.confirm))
+        has_new_sources = any(step.subject == SOURCES for step in steps)
+
+        # Trusting a host key, or logging in as the user, needs an explicit yes.
+        connect_vaults(file, request.host_key, partial(dialog.confirm, default=False), upload=request.upload_keys)
+
+        with dialog.working() as progress:
+            outcomes = list(protect(file, progress, has_new_sources=has_new_sources, may_ask=dialog.interactive))
+        steps += _show_steps(dialog, outcomes)
+
+        status, _ = read_status(open_site(file), reporter)
+        return InitResult(created=created, steps=tuple(steps), status=status)
+
+
+def _create_setup(request: InitRequest, dialog: Dialog, reporter: Reporter) -> SetupResult:
+    """Find out what to back up, and write a configuration and keys for it."""
+    options = request.options
+    if request.database:
+        discovery = DiscoveredCluster(name=options.name, vault=options.vault, database=request.database)
+    else:
+        discovery = discover_cluster(options)
+
+    connection_string = ""
+    if request.database or questions.wants_one_database(discovery, dialog):
+        dsn, connection_string = questions.read_connection(dialog)
+        reporter.note(f"connected to {dsn.display_name}")
+        database = request.database or dsn.database or "postgres"
+        discovery = DiscoveredCluster(name=options.name, vault=options.vault, database=database)
+    elif dialog.interactive and not discovery.machines:
+        discovery = questions.ask_for_cluster(options, dialog) or discovery
+
+    will_ask_for_token = dialog.interactive and not request.config_only
+    if will_ask_for_token:
+        discovery = discovery.replace(missing=tuple(item for item in discovery.missing if item.code != NO_TOKEN))
+
+    # Only now, because a user who has chosen a single database needs no hints about a cluster.
+    dialog.show(discovery)
+    discovery = questions.choose_name_and_vault(request, discovery, dialog)
+
+    token = options.environment.get(TOKEN_VARIABLE, "")
+    if discovery.project:
+        probe_token(token, TOKEN_VARIABLE, needs_write=True)
+
+    result = write_setup(
+        SetupRequest(to=request.file, found=discovery, dsn=connection_string, token=token, force=request.force)
+    )
+    new_files = ", ".join(path.name for path in result.created)
+    dialog.show(f"written: {request.file}, and beside it: {new_files or 'no new key'}")
+    return result
+
+
+def _find_next_step(request: InitRequest, discovery: DiscoveredCluster) -> str:
+    """Return what the user has to do before a new setup can take a backup, or an empty string."""
+    command = "drkit init --kubernetes" if request.kubernetes else "drkit init"
+
+    if not (discovery.database or discovery.machines):
+        return f"{command} --force --kubeconfig FILE (or --database NAME, for one PostgreSQL database)"
+    if not discovery.vault:
+        return f"{command} --vault ssh://USER@HOST:PORT/./DIR"
+    if request.config_only:
+        return f"review the file, then run: {command}"
+    return ""
+
+
+def _reuse_setup(request: InitRequest, reporter: Reporter) -> None:
+    _log.info("keeping %s: it exists, and --force was not given", request.file)
+    _require_same_setup(request)
+    update_schema(request.file)
+
+    if request.options.vault:
+        for message in relocate_vaults(request.file.resolve(), request.options.vault):
+            reporter.note(message)
+
+
+def _require_same_setup(request: InitRequest) -> None:
+    """Refuse options that describe another setup, and a file that is only a template."""
+    config, _ = read_own_config(request.file)
+    cluster = config.cluster
+    options = request.options
+
+    kubeconfig = options.kubeconfig.absolute() if options.kubeconfig else None
+    given_and_configured = (
+        (options.name, cluster.name),
+        (kubeconfig, cluster.kubeconfig),
+        (options.login.key, cluster.ssh.key or options.login.key),  # a missing key may be added
+        (options.login.known_hosts, cluster.ssh.known_hosts),
+        (options.login.port, cluster.ssh.port),
+    )
+    is_other_cluster = any(given != configured for given, configured in given_and_configured if given)
+
+    databases = [entry.name for entry in config.databases if isinstance(entry, DsnDatabase)]
+    is_other_database = bool(request.database) and request.database not in databases
+    is_template = not (cluster.is_configured or databases)
+    if is_other_cluster or is_other_database or is_template or request.config_only:
+        raise config_file.file_exists_error(request.file)
+
+    has_placeholder = any(vault.url.startswith(PLACEHOLDER_VAULT_URL) for vault in config.vaults.values())
+    if has_placeholder and not options.vault:
+        raise UsageError(f"{request.file} has no place for backups yet", "add --vault ssh://USER@HOST:PORT/./DIR")
+
+
+def _show_steps(dialog: Dialog, steps: Iterable[Finding]) -> list[Finding]:
+    """Show each outcome as soon as it is known, so that it appears before the next step's question."""
+    shown = []
+    for step in steps:
+        dialog.show(step)
+        shown.append(step)
+    return shown
