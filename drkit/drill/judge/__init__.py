@@ -1,6 +1,14 @@
 """Computation of a drill's verdict from its record alone.
 
-The record format is defined in ``drkit.drill.record``. The judge applies these rules:
+Start reading at ``run.judge_record``. The record format is defined in ``drkit.drill.record``. Durations are in seconds,
+and points in time are seconds since the start of the record. The package uses these terms:
+
+- A *probe* sends requests to one target at a fixed interval. A request is *due* at its scheduled time.
+- A *series* is a probe's requests over new connections, or those over its *session*, one long-lived connection.
+- A *window* is the longest outage that a probe may have.
+- The *steady state* is the period before the first fault in which no request may fail.
+
+The judge applies these rules:
 
 - Requests are timed by when they were due. Those that finished before the first fault was sent belong to the steady
   state. Those still in flight belong to the fault.

@@ -1,4 +1,7 @@
-"""A record's entries, grouped by kind and independent of line order."""
+"""The entries of a drill's record, grouped by kind and independent of line order.
+
+All times are seconds since the start of the record.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,21 @@ from drkit.drill.record import (
 
 E = TypeVar("E", bound=RecordEntry)
 
+SeriesKey = tuple[str, bool]
+"""Identifies a series of requests: the probe's name, and whether the requests used its long-lived session."""
+
 
 class SentRequest(NamedTuple):
-    """A probe request that was sent. Sorts by ``due``."""
+    """A probe request that was sent. Sorts by ``due``.
+
+    Attributes:
+        due: when the request was scheduled to be sent.
+        number: its position in the series, counting skipped requests too.
+        sent: when it was actually sent.
+        at: when it succeeded or failed.
+        outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
+        error: a short reason, such as ``timeout`` or ``503``.
+    """
 
     due: float
     number: int
@@ -52,6 +67,11 @@ class SentRequest(NamedTuple):
         """Seconds between when the request was due and when it was sent."""
         return self.sent - self.due
 
+    @property
+    def latency(self) -> float:
+        """Seconds between when the request was due and when it succeeded or failed."""
+        return self.at - self.due
+
 
 class UnsentRequest(NamedTuple):
     """A probe request that was skipped because the session was busy. Sorts by ``due``."""
@@ -67,7 +87,14 @@ class UnsentRequest(NamedTuple):
 
 
 class WriteAttempt(NamedTuple):
-    """A probe's attempt to write one row. Sorts by ``sent``."""
+    """A probe's attempt to write one row. Sorts by ``sent``.
+
+    Attributes:
+        at: when the write was acknowledged or failed.
+        row: the row's number, unique within the drill.
+        server: the address of the PostgreSQL server that acknowledged the write; empty if it is unknown.
+        timeline: that server's timeline, which every promotion increments; None if it is unknown.
+    """
 
     sent: float
     at: float
@@ -82,15 +109,17 @@ class GroupedEntries:
     """A record's entries by kind, in chronological order.
 
     Attributes:
-        requests: by probe name and whether the long-lived session was used, sorted by due time, like ``skipped``.
-        writes: by probe name.
+        end: None if the record is truncated.
+        requests: the sent requests of each series, sorted by due time.
+        skipped: the skipped requests of each series, sorted by due time.
+        writes: by probe name, sorted by send time.
         last_at: the highest ``at`` of all entries.
     """
 
     begin: BeginEntry
     end: EndEntry | None
-    requests: Mapping[tuple[str, bool], Sequence[SentRequest]]
-    skipped: Mapping[tuple[str, bool], Sequence[UnsentRequest]]
+    requests: Mapping[SeriesKey, Sequence[SentRequest]]
+    skipped: Mapping[SeriesKey, Sequence[UnsentRequest]]
     writes: Mapping[str, Sequence[WriteAttempt]]
     phases: Sequence[FaultPhase]
     events: Sequence[ClusterEvent]
@@ -102,46 +131,58 @@ class GroupedEntries:
 
 
 def group_entries(entries: Sequence[RecordEntry]) -> GroupedEntries:
-    """Group entries by kind.
+    """Group entries by kind, and sort each group by time.
 
     Raises:
         ValueError: there is not exactly one begin entry.
     """
+    # Entries with the same time are sorted by their content, so that line order does not matter.
+    non_requests = [entry for entry in entries if not isinstance(entry, ProbeResult | SkippedRequest)]
+    non_requests.sort(key=lambda entry: (entry.at, repr(entry)))
+
+    begins = _of_kind(BeginEntry, non_requests)
+    if not begins:
+        raise ValueError("it has no begin entry")
+    if len(begins) > 1:
+        raise ValueError("it has more than one begin entry")
+
+    # If there are several end entries, an unsuccessful one wins.
+    ends = _of_kind(EndEntry, non_requests)
+    end = max(ends, key=lambda entry: (entry.outcome != DONE, entry.at), default=None)
+
     results = _of_kind(ProbeResult, entries)
-    others = [entry for entry in entries if not isinstance(entry, ProbeResult | SkippedRequest)]
-    others.sort(key=lambda entry: (entry.at, repr(entry)))  # ties go by content, so that line order does not matter
-    begins = _of_kind(BeginEntry, others)
-    if len(begins) != 1:
-        raise ValueError("it has more than one begin entry" if begins else "it has no begin entry")
+    patch_checks = _of_kind(PatchSurvival, non_requests)
     return GroupedEntries(
         begin=begins[0],
-        # If there are several end entries, an unsuccessful one wins.
-        end=max(_of_kind(EndEntry, others), key=lambda entry: (entry.outcome != DONE, entry.at), default=None),
+        end=end,
         requests=_sent_by_series(results),
         skipped=_skipped_by_series(_of_kind(SkippedRequest, entries)),
         writes=_writes_by_probe(results),
-        phases=_of_kind(FaultPhase, others),
-        events=_of_kind(ClusterEvent, others),
-        steady=_of_kind(SteadyStateCheck, others),
-        rows=_of_kind(InstanceRows, others),
-        usage=_of_kind(ProberUsage, others),
-        patches=next(iter(_of_kind(PatchSurvival, others)), None),
+        phases=_of_kind(FaultPhase, non_requests),
+        events=_of_kind(ClusterEvent, non_requests),
+        steady=_of_kind(SteadyStateCheck, non_requests),
+        rows=_of_kind(InstanceRows, non_requests),
+        usage=_of_kind(ProberUsage, non_requests),
+        patches=patch_checks[0] if patch_checks else None,
         last_at=max(entry.at for entry in entries),
     )
 
 
-def _sent_by_series(results: Iterable[ProbeResult]) -> dict[tuple[str, bool], list[SentRequest]]:
+def _sent_by_series(results: Iterable[ProbeResult]) -> dict[SeriesKey, list[SentRequest]]:
     by_series = defaultdict(list)
     for entry in results:
         request = SentRequest(entry.due, entry.number, entry.sent, entry.at, entry.outcome, entry.message)
         by_series[entry.probe, entry.session].append(request)
+
     return {series: sorted(requests) for series, requests in by_series.items()}
 
 
-def _skipped_by_series(skipped: Iterable[SkippedRequest]) -> dict[tuple[str, bool], list[UnsentRequest]]:
+def _skipped_by_series(skipped: Iterable[SkippedRequest]) -> dict[SeriesKey, list[UnsentRequest]]:
     by_series = defaultdict(list)
     for entry in skipped:
-        by_series[entry.probe, entry.session].append(UnsentRequest(entry.due, entry.number, entry.at))
+        request = UnsentRequest(entry.due, entry.number, entry.at)
+        by_series[entry.probe, entry.session].append(request)
+
     return {series: sorted(requests) for series, requests in by_series.items()}
 
 
@@ -151,6 +192,7 @@ def _writes_by_probe(results: Iterable[ProbeResult]) -> dict[str, list[WriteAtte
         if entry.row is not None:
             attempt = WriteAttempt(entry.sent, entry.at, entry.row, entry.outcome, entry.server, entry.timeline)
             by_probe[entry.probe].append(attempt)
+
     return {probe: sorted(attempts, key=attrgetter("sent", "at", "row")) for probe, attempts in by_probe.items()}
 
 

@@ -1,11 +1,16 @@
-"""The times of a drill's faults and cluster events, and the checks that are based on those events."""
+"""The times of a drill's faults and cluster events, and the checks that are based on those events.
+
+All times are seconds since the start of the drill's record.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from datetime import datetime
+from operator import attrgetter
 
 from drkit.common.clock import format_timestamp
 from drkit.common.findings import Finding
@@ -31,14 +36,14 @@ from drkit.drill.record import (
     FaultPhase,
     PatchSurvival,
 )
-from drkit.drill.resolved_scenario import BACKUP, NO_FAILOVER, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill
+from drkit.drill.resolved_scenario import BACKUP, NO_FAILOVER, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill, Injection
 from drkit.drill.verdict import FaultTimes, Milestone, exceeded, invalid, note
 
 _TIMESTAMP_RESOLUTION_SECONDS = 1.0
 """Kubernetes truncates timestamps to whole seconds."""
 
 _POD_NAME_SUFFIX = re.compile(r"(-[0-9a-f]{6,10})?-[a-z0-9]{5}$|-\d+$")
-"""The suffix that a controller appends to a workload's name to name its pods."""
+"""What a controller appends to a workload's name to name its pods: ``-7d9f8b6c5-x2k4q``, ``-x2k4q`` or ``-0``."""
 
 
 @dataclass(frozen=True)
@@ -47,8 +52,8 @@ class FaultHistory:
 
     Attributes:
         observed: the times of each fault, in the drill's order.
-        unconfirmed: a message for each fault that was not confirmed.
-        ended_early: the confirmed faults that were no longer active when they were reverted.
+        unconfirmed: a message for each fault whose effect was not observed.
+        ended_early: the names of the confirmed faults that were no longer active when they were reverted.
         revert_starts: when each revert of a lasting fault started, in ascending order.
     """
 
@@ -59,14 +64,16 @@ class FaultHistory:
 
     @property
     def first_sent(self) -> float | None:
+        """When the first fault was sent; None if the drill ended before that."""
         return min(self._send_times, default=None)
 
     @property
     def last_reverted(self) -> float | None:
+        """When the last revert finished; None if no fault was reverted."""
         return max((fault.reverted for fault in self.observed if fault.reverted is not None), default=None)
 
     def last_sent_before(self, at: float) -> float | None:
-        """Return when the last fault up to time ``at`` was sent."""
+        """Return when the last fault up to time ``at`` was sent, or None if there was none."""
         return max((sent for sent in self._send_times if sent <= at), default=None)
 
     @property
@@ -76,46 +83,65 @@ class FaultHistory:
 
 def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHistory:
     """Return the course of the drill's faults. ``phases`` must be in chronological order."""
-    results = []
+    observed = []
     unconfirmed = []
     ended_early = []
     revert_starts = []
+
     for number, injection in enumerate(drill.injections):
-        by_phase: dict[str, FaultPhase] = {}
-        for phase in phases:
-            if phase.injection == number:
-                by_phase.setdefault(phase.phase, phase)
+        reached = _reached_phases(phases, number)
+        observed.append(_fault_times(injection, reached))
+
         name = f"{injection.fault} of {injection.target}"
-        if UNCONFIRMED in by_phase:
-            unconfirmed.append(_with_reason(f"{name} was not confirmed", by_phase[UNCONFIRMED].message))
-        elif CONFIRMED not in by_phase:
-            unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in by_phase else 'never sent'}")
-        if CONFIRMED in by_phase and REVERTED in by_phase and by_phase[REVERTED].message == NOTHING_TO_REVERT:
+        if UNCONFIRMED in reached:
+            unconfirmed.append(with_reason(f"{name} was not confirmed", reached[UNCONFIRMED].message))
+        elif CONFIRMED not in reached:
+            progress = "sent and never confirmed" if SENT in reached else "never sent"
+            unconfirmed.append(f"{name} was {progress}")
+
+        revert_found_nothing = REVERTED in reached and reached[REVERTED].message == NOTHING_TO_REVERT
+        if CONFIRMED in reached and revert_found_nothing:
             ended_early.append(name)
-        if REVERTING in by_phase and injection.duration > 0:
-            revert_starts.append(by_phase[REVERTING].at)
-        message = next(
-            (by_phase[step].message for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), ""
-        )
-        sent, acknowledged, observed, reverted = (
-            by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, REVERTED)
-        )
-        results.append(
-            FaultTimes(
-                fault=injection.fault,
-                target=injection.target,
-                sent=sent,
-                acknowledged=acknowledged,
-                observed=observed,
-                reverted=reverted,
-                message=message,
-            )
-        )
-    return FaultHistory(tuple(results), tuple(unconfirmed), tuple(ended_early), tuple(sorted(revert_starts)))
+
+        if REVERTING in reached and injection.duration > 0:
+            revert_starts.append(reached[REVERTING].at)
+
+    return FaultHistory(
+        observed=tuple(observed),
+        unconfirmed=tuple(unconfirmed),
+        ended_early=tuple(ended_early),
+        revert_starts=tuple(sorted(revert_starts)),
+    )
 
 
-def _with_reason(message: str, reason: str) -> str:
-    return f"{message}: {reason}" if reason else message
+def _reached_phases(phases: Sequence[FaultPhase], injection_number: int) -> dict[str, FaultPhase]:
+    """Return the first entry of each phase that one fault reached, by the name of the phase."""
+    reached: dict[str, FaultPhase] = {}
+    for entry in phases:
+        if entry.injection == injection_number:
+            reached.setdefault(entry.phase, entry)
+
+    return reached
+
+
+def _fault_times(injection: Injection, reached: Mapping[str, FaultPhase]) -> FaultTimes:
+    times = {phase: entry.at for phase, entry in reached.items()}
+    messages = [reached[phase].message for phase in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if phase in reached]
+
+    return FaultTimes(
+        fault=injection.fault,
+        target=injection.target,
+        sent=times.get(SENT),
+        acknowledged=times.get(ACKNOWLEDGED),
+        observed=times.get(CONFIRMED),
+        reverted=times.get(REVERTED),
+        message=messages[0] if messages else "",
+    )
+
+
+def fault_targets(drill: Drill) -> set[str]:
+    """Return what the drill's faults hit: nodes by their name, and pods as ``namespace/pod``."""
+    return {injection.target for injection in drill.injections}
 
 
 @dataclass(frozen=True)
@@ -123,8 +149,9 @@ class TimedEvent:
     """A cluster event with the best estimate of when it happened.
 
     Attributes:
-        at: seconds since the start of the record at which the event was observed. If it may have been observed more
-            than a second late, as during an API outage, a plausible cluster timestamp is used instead.
+        at: when the event was observed. If it may have been observed more than a second late, as during an API outage,
+            the cluster's own timestamp is used instead, provided that it is plausible.
+        description: the event and the origin of its time, as evidence in reports.
     """
 
     at: float
@@ -140,6 +167,10 @@ class TimedEvent:
         """The node on which the event happened, or an empty string."""
         return self.event.details.get("node", "")
 
+    def concerns(self, targets: AbstractSet[str]) -> bool:
+        """Return whether the event's node or its subject is among the targets of the faults."""
+        return self.node in targets or self.event.subject in targets
+
 
 def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[TimedEvent]:
     """Estimate when each event happened, and return the events in that order."""
@@ -147,73 +178,112 @@ def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[Timed
     return sorted(timed_events, key=lambda timed: (timed.at, timed.event.at, repr(timed.event)))
 
 
-def _time_event(event: ClusterEvent, started: datetime) -> TimedEvent:
+def _time_event(event: ClusterEvent, record_started: datetime) -> TimedEvent:
     description = f"{event.type}: {event.subject}"
-    within = float(event.details.get(WITHIN, 0))
+    max_delay = float(event.details.get(WITHIN, 0))
+    was_seen_late = max_delay > _TIMESTAMP_RESOLUTION_SECONDS
+
     if event.timestamp is None:
-        late = f", seen up to {within:.1f} s late" if within > _TIMESTAMP_RESOLUTION_SECONDS else ""
-        return TimedEvent(event.at, event, description + late)
-    stamped = (event.timestamp - started).total_seconds()
-    earliest = event.at - within
-    if within > _TIMESTAMP_RESOLUTION_SECONDS and earliest - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at:
-        description += f", by its timestamp {format_timestamp(event.timestamp)}, seen later"
-        return TimedEvent(round(max(stamped, earliest), 6), event, description)
-    return TimedEvent(event.at, event, f"{description}, stamped {format_timestamp(event.timestamp)}")
+        if was_seen_late:
+            description += f", seen up to {max_delay:.1f} s late"
+        return TimedEvent(event.at, event, description)
+
+    # The timestamp comes from another clock, so it must lie in the period in which the event can have happened.
+    stamped = (event.timestamp - record_started).total_seconds()
+    earliest = event.at - max_delay
+    is_plausible = earliest - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at
+
+    timestamp = format_timestamp(event.timestamp)
+    if was_seen_late and is_plausible:
+        estimate = round(max(stamped, earliest), 6)
+        return TimedEvent(estimate, event, f"{description}, by its timestamp {timestamp}, seen later")
+    return TimedEvent(event.at, event, f"{description}, stamped {timestamp}")
 
 
 def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
-    """Return the promotions after the first fault."""
-    first = faults.first_sent
-    return [
-        timed
-        for timed in events
-        if timed.kind == NEW_PRIMARY
-        and first is not None
-        and timed.at >= first
-        and timed.event.details.get("to") != ""
-        and timed.event.details.get("to", timed.event.subject) != timed.event.details.get("from")
-    ]
+    """Return the events since the first fault in which another PostgreSQL instance became primary."""
+    first_fault = faults.first_sent
+    if first_fault is None:
+        return []
+
+    return [timed for timed in events if timed.at >= first_fault and _is_promotion(timed.event)]
+
+
+def _is_promotion(event: ClusterEvent) -> bool:
+    if event.type != NEW_PRIMARY or event.details.get("to") == "":
+        return False
+
+    new_primary = event.details.get("to", event.subject)
+    return new_primary != event.details.get("from")
 
 
 def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
-    """Return the ready events of the pods that replaced those affected by a fault.
+    """Return the first ready event of each pod that replaced one affected by a fault.
 
     A replacement belongs to the same workload, was created after the first fault and runs on an unaffected node. An
     existing pod that becomes ready again does not count.
     """
-    first = faults.first_sent
-    if first is None:
+    first_fault = faults.first_sent
+    if first_fault is None:
         return []
-    targets = {injection.target for injection in drill.injections}
-    affected = {
-        workload_of(timed.event)
-        for timed in events
-        if timed.kind.startswith("pod-") and {timed.node, timed.event.subject} & targets
-    }
-    created = {_pod_id(timed.event) for timed in events if timed.kind == POD_CREATED and timed.at >= first}
+
+    targets = fault_targets(drill)
+    pod_events = [timed for timed in events if timed.kind.startswith("pod-")]
+    affected_workloads = {workload_of(timed.event) for timed in pod_events if timed.concerns(targets)}
+
+    since_fault = [timed for timed in pod_events if timed.at >= first_fault]
+    new_pods = {_pod_id(timed.event) for timed in since_fault if timed.kind == POD_CREATED}
+
     replacements: dict[str, TimedEvent] = {}
-    for timed in events:
-        is_new = timed.kind == POD_READY and timed.at >= first and _pod_id(timed.event) in created
-        if is_new and workload_of(timed.event) in affected and timed.node not in targets:
-            replacements.setdefault(_pod_id(timed.event), timed)
+    for timed in since_fault:
+        pod = _pod_id(timed.event)
+        new_pod_is_ready = timed.kind == POD_READY and pod in new_pods
+        if new_pod_is_ready and workload_of(timed.event) in affected_workloads and timed.node not in targets:
+            replacements.setdefault(pod, timed)
+
     return list(replacements.values())
+
+
+def _pod_id(event: ClusterEvent) -> str:
+    return event.details.get("uid") or event.subject
+
+
+def workload_of(event: ClusterEvent) -> str:
+    """Return a pod's workload, such as ``shop/Deployment/web``.
+
+    If the event names no owner, the workload is derived from the pod's name and has no kind: ``shop/web``.
+    """
+    namespace, _, name = event.subject.rpartition("/")
+    owner = event.details.get("owner") or _POD_NAME_SUFFIX.sub("", name)
+    return f"{namespace}/{owner}"
 
 
 def list_recoveries(
     promoted: Sequence[TimedEvent], rescheduled: Sequence[TimedEvent], faults: FaultHistory
 ) -> list[Milestone]:
     """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
-    recoveries = [(timed.at, PROMOTED, timed.event.details.get("to") or timed.event.subject) for timed in promoted]
-    recoveries += [(timed.at, RESCHEDULED, timed.event.subject) for timed in rescheduled]
-    return [
-        Milestone(kind=kind, subject=subject, at=at, after=round(at - sent, 6))
-        for at, kind, subject in sorted(recoveries)
-        if (sent := faults.last_sent_before(at)) is not None
-    ]
+    recoveries: list[Milestone] = []
+
+    def add(kind: str, subject: str, at: float) -> None:
+        fault_sent = faults.last_sent_before(at)
+        if fault_sent is not None:
+            recoveries.append(Milestone(kind=kind, subject=subject, at=at, after=round(at - fault_sent, 6)))
+
+    for promotion in promoted:
+        new_primary = promotion.event.details.get("to") or promotion.event.subject
+        add(PROMOTED, new_primary, promotion.at)
+
+    for replacement in rescheduled:
+        add(RESCHEDULED, replacement.event.subject, replacement.at)
+
+    return sorted(recoveries, key=attrgetter("at", "kind", "subject"))
 
 
-def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iterator[Finding]:
-    """Yield a finding for each expected event that did not occur."""
+def check_expected_events(drill: Drill, recoveries: Sequence[Milestone], faults: FaultHistory) -> Iterator[Finding]:
+    """Yield a finding for each expected event that did not occur. Without a fault, no event is expected."""
+    if faults.first_sent is None:
+        return
+
     occurred = {recovery.kind for recovery in recoveries}
     if PROMOTED in drill.expect and PROMOTED not in occurred:
         yield exceeded("a promotion was expected, but none was observed")
@@ -222,14 +292,19 @@ def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iter
 
 
 def check_no_failover(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> Iterator[Finding]:
-    """Yield a finding for each reaction to a fault that the cluster has to tolerate."""
-    if NO_FAILOVER not in drill.invariants or faults.first_sent is None:
+    """Yield a finding for each reaction to a fault that the cluster has to tolerate without a failover."""
+    first_fault = faults.first_sent
+    if NO_FAILOVER not in drill.invariants or first_fault is None:
         return
-    targets = {injection.target for injection in drill.injections}
+
+    targets = fault_targets(drill)
     for timed in events:
         is_job = timed.event.details.get("owner", "").startswith("Job/")
         is_eviction = timed.kind == POD_DELETED and timed.node in targets and not is_job
-        if timed.at >= faults.first_sent and (is_eviction or timed.kind in {NODE_NOT_READY, FAILING_OVER, NEW_PRIMARY}):
+        is_failover = timed.kind in {NODE_NOT_READY, FAILING_OVER, NEW_PRIMARY}
+
+        if timed.at >= first_fault and (is_eviction or is_failover):
+            # Reports find this reason in a stored verdict by the invariant's name at its start.
             yield exceeded(f"{NO_FAILOVER} was expected, but there was {timed.kind}: {timed.event.subject}")
 
 
@@ -237,45 +312,52 @@ def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Ite
     """Yield a finding if the backup that the scenario runs during the faults did not succeed."""
     if drill.during != BACKUP:
         return
-    ended = next((event for event in events if event.type == BACKUP_ENDED), None)
-    if ended is None:
+
+    backup_end = next((event for event in events if event.type == BACKUP_ENDED), None)
+    if backup_end is None:
         yield invalid("the result of the concurrent backup was not recorded")
-    elif (status := ended.details.get("status", "")) != "0":
-        message = ended.details.get("message", "")
-        yield exceeded(_with_reason(f"the concurrent backup failed with exit code {status}", message))
+        return
+
+    exit_code = backup_end.details.get("status", "")
+    if exit_code != "0":
+        reason = backup_end.details.get("message", "")
+        yield exceeded(with_reason(f"the concurrent backup failed with exit code {exit_code}", reason))
 
 
 def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[Finding]:
-    """Yield a note for each watch that failed and may have missed events."""
+    """Yield a note for each watch of the cluster that failed and may have missed events."""
     errors = [timed.event for timed in events if timed.kind == WATCH_ERROR]
-    for subject, message in sorted({(event.subject, event.details.get("message", "")) for event in errors}):
-        yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
+    distinct_errors = {(event.subject, event.details.get("message", "")) for event in errors}
 
-
-def _pod_id(event: ClusterEvent) -> str:
-    return event.details.get("uid") or event.subject
-
-
-def workload_of(event: ClusterEvent) -> str:
-    """Return a pod's workload, such as ``namespace/Deployment/docfast``, from its owner or its name."""
-    namespace, _, name = event.subject.rpartition("/")
-    owner = event.details.get("owner") or _POD_NAME_SUFFIX.sub("", name)
-    return f"{namespace}/{owner}"
+    for subject, reason in sorted(distinct_errors):
+        problem = with_reason(f"the watch of {subject} was incomplete", reason)
+        yield note(f"{problem}; events may be missing")
 
 
 def check_patches(drill: Drill, status: PatchSurvival | None) -> Iterator[Finding]:
-    """Yield findings about lost patches, if the scenario requires the patches to survive."""
+    """Yield findings about the patches that ``drkit harden`` applies, if the scenario requires them to survive."""
     if PATCHES_KEPT not in drill.invariants:
         return
-    if status is None or status.error:
-        reason = f": {status.error}" if status else ""
-        yield invalid(f"cannot determine whether the patches were kept{reason}")
+
+    undetermined = "cannot determine whether the patches were kept"
+    if status is None:
+        yield invalid(undetermined)
+        return
+
+    if status.error:
+        yield invalid(f"{undetermined}: {status.error}")
     elif status.lost:
         yield exceeded(f"patches were lost: {status.lost}; run drkit harden to apply them again")
     elif not status.declared:
         yield note("no patches are declared, so none were checked")
-    if status is not None and status.before < status.declared:
-        missing = status.declared - status.before
+
+    missing = status.declared - status.before
+    if missing > 0:
         yield note(
             f"{missing} of {status.declared} declared patches were missing before the drill: drkit harden --plan"
         )
+
+
+def with_reason(message: str, reason: str) -> str:
+    """Return ``message: reason``, or only the message if the reason is empty."""
+    return f"{message}: {reason}" if reason else message

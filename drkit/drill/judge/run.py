@@ -1,12 +1,16 @@
-"""The judge's entry point. The rules are listed in the package docstring."""
+"""The entry point of the judge: from the record of a drill to its verdict.
+
+The docstring of the package defines the terms and lists the rules. Times are seconds since the start of the record.
+"""
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from drkit.common.findings import Finding, Severity
-from drkit.drill.judge.entries import GroupedEntries, group_entries
+from drkit.drill.judge.entries import GroupedEntries, SentRequest, group_entries
 from drkit.drill.judge.event_times import (
     FaultHistory,
     build_fault_history,
@@ -19,9 +23,11 @@ from drkit.drill.judge.event_times import (
     find_rescheduled_pods,
     list_recoveries,
     time_events,
+    with_reason,
 )
 from drkit.drill.judge.outage_breakdown import OutageCauses, collect_causes
 from drkit.drill.judge.outages import (
+    ExpectedSeries,
     OutageCriteria,
     check_window,
     expected_series,
@@ -38,46 +44,64 @@ from drkit.drill.judge.validity import (
     without_tunnel_failures,
 )
 from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
-from drkit.drill.record import AFTER, BACKUP_ENDED, LEFT_BEHIND, RecordEntry
+from drkit.drill.record import AFTER, BACKUP_ENDED, LEFT_BEHIND, RecordEntry, SteadyStateCheck
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE, Drill, direct_path
 from drkit.drill.verdict import INVALID, ProbeSeries, Verdict, combine_findings, exceeded, format_seconds, invalid, note
 
 _BASELINE_PERCENTILE = 0.9
 """The percentile of latencies before the fault that counts as normal. It excludes outliers."""
 
+_log = logging.getLogger(__name__)
+
 
 def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     """Return the verdict for a record's entries. Their order does not matter.
+
+    The record of an interrupted drill raises no error. Its verdict says why the run is invalid.
 
     Raises:
         ValueError: the entries are not a valid drill record.
     """
     grouped = group_entries(list(entries))
     begin = grouped.begin
-    drill = _with_control_probe(grouped.begin.drill)
+    drill = _with_control_probe(begin.drill)
     ended = grouped.last_at if grouped.end is None else grouped.end.at
-    history = build_fault_history(drill, grouped.phases)
+
+    faults = build_fault_history(drill, grouped.phases)
+    if faults.first_sent is None:
+        _log.info("checking no windows or expected events of drill %s: no fault was sent", begin.run)
+
     events = time_events(begin, grouped.events)
-    promoted = find_promotions(events, history)
-    rescheduled = find_rescheduled_pods(drill, events, history)
-    recoveries = list_recoveries(promoted, rescheduled, history)
+    promoted = find_promotions(events, faults)
+    rescheduled = find_rescheduled_pods(drill, events, faults)
+    recoveries = list_recoveries(promoted, rescheduled, faults)
+
     ledger_checks = check_ledgers(drill, grouped)
-    results, findings = _judge_series(drill, grouped, history, collect_causes(drill, events, history), ended)
-    aftermath = [*_check_recovery(drill, grouped, history), *_check_leftovers(grouped)]
+    had_two_primaries = any(check.ledger.two_primaries for check in ledger_checks)
+
+    causes = collect_causes(drill, events, faults)
+    all_series, series_findings = _judge_all_series(drill, grouped, faults, causes, ended)
+
+    aftermath = [*_check_recovery(drill, grouped, faults), *_check_leftovers(grouped)]
+    left_damage = any(finding.is_failure for finding in aftermath)
+
+    # Findings with the same outcome are reported in this order.
     findings = [
-        *validate_run(drill, grouped, history),
-        *findings,
-        *check_lateness(results, grouped),
+        *validate_run(drill, grouped, faults),
+        *series_findings,
+        *check_lateness(all_series, grouped),
         *aftermath,
-        *check_no_failover(drill, events, history),
-        *(() if history.first_sent is None else check_expected_events(drill, recoveries)),
+        *check_no_failover(drill, events, faults),
+        *check_expected_events(drill, recoveries, faults),
         *check_concurrent_backup(drill, grouped.events),
         *check_watch_errors(events),
         *check_patches(drill, grouped.patches),
         *check_has_write_probe(drill),
-        *(finding for check in ledger_checks for finding in check.findings),
     ]
+    for check in ledger_checks:
+        findings += check.findings
     findings += [note(caveat) for caveat in begin.caveats]
+
     outcome, reasons, notes = combine_findings(findings)
     return Verdict(
         run=begin.run,
@@ -88,9 +112,9 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         outcome=outcome,
         reasons=reasons,
         notes=notes,
-        faults=history.observed,
+        faults=faults.observed,
         recoveries=tuple(recoveries),
-        series=tuple(results),
+        series=tuple(all_series),
         ledgers=tuple(check.ledger for check in ledger_checks),
         ended=ended,
         expect=drill.expect,
@@ -98,8 +122,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         patches=grouped.patches,
         caveats=begin.caveats,
         inconclusive=any(finding.code == INVALID for finding in findings),
-        harmed=any(finding.is_failure for finding in aftermath)
-        or any(check.ledger.two_primaries for check in ledger_checks),
+        harmed=left_damage or had_two_primaries,
         database=drill.database,
     )
 
@@ -111,71 +134,117 @@ def _with_control_probe(drill: Drill) -> Drill:
     return drill.replace(probes=(*drill.probes, CONTROL_PROBE))
 
 
-def _judge_series(
-    drill: Drill, grouped: GroupedEntries, history: FaultHistory, causes: OutageCauses, ended: float
+def _judge_all_series(
+    drill: Drill, grouped: GroupedEntries, faults: FaultHistory, causes: OutageCauses, ended: float
 ) -> tuple[list[ProbeSeries], list[Finding]]:
-    results: list[ProbeSeries] = []
+    """Return the results of every series, and the findings about their validity and their windows."""
+    times = find_run_times(drill, grouped, faults, ended)
+    fault_sent = -math.inf if faults.first_sent is None else faults.first_sent
+
+    all_series: list[ProbeSeries] = []
     findings: list[Finding] = []
-    since = -math.inf if history.first_sent is None else history.first_sent
-    times = find_run_times(drill, grouped, history, ended)
     baselines: dict[str, float] = {}
     for spec in expected_series(drill):
-        requests = grouped.requests.get((spec.probe.name, spec.session), ())
-        skipped = grouped.skipped.get((spec.probe.name, spec.session), ())
+        probe = spec.probe
+        requests = grouped.requests.get(spec.key, ())
+        skipped = grouped.skipped.get(spec.key, ())
         findings += validate_series(spec, requests, skipped, times)
-        latencies = sorted(request.at - request.due for request in requests if request.ok and request.at <= since)
-        baseline = percentile(latencies, _BASELINE_PERCENTILE)
+
         # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
-        baseline = baselines[spec.probe.name] = max(baseline, baselines.get(spec.probe.name, 0.0))
-        # A response slower than the goal is a failure, regardless of the probe's timeout.
+        baselines[probe.name] = max(_normal_latency(requests, fault_sent), baselines.get(probe.name, 0.0))
         criteria = OutageCriteria(
-            spec.probe.every, drill.needed, baseline, spec.probe.goal or spec.probe.window or math.inf
+            interval=probe.every,
+            required_successes=drill.needed,
+            baseline_latency=baselines[probe.name],
+            # A response slower than the goal is a failure, regardless of the probe's timeout.
+            tolerance=probe.goal or probe.window or math.inf,
         )
-        delivered = without_tunnel_failures(spec, requests)
-        detected = find_outages([request for request in delivered if request.at > since], criteria, skipped)
-        findings += check_adjacent_tunnel_failures(spec, requests, detected)
-        path = grouped.begin.paths.get(spec.probe.name) or direct_path(spec.probe)
-        failed = [request for request in delivered if not request.ok]
-        detected = [outage.replace(parts=causes.break_down(outage, spec.probe, path, failed)) for outage in detected]
-        series = summarize_series(spec, requests, detected, skipped).replace(redundancy=path.redundancy)
-        if history.first_sent is None:  # windows limit the outage that a fault causes
+
+        series = _measure_series(spec, grouped, criteria, causes, fault_sent)
+        if faults.first_sent is None:  # windows limit only the outage that a fault causes
             series = series.replace(window=None, goal=None, beyond=None)
-        results.append(series)
+        all_series.append(series)
+
+        findings += check_adjacent_tunnel_failures(spec, requests, series.outages)
         findings += check_window(spec.name, series)
-    return results, findings
+
+    return all_series, findings
 
 
-def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory) -> Iterator[Finding]:
+def _normal_latency(requests: Sequence[SentRequest], fault_sent: float) -> float:
+    latencies = sorted(request.latency for request in requests if request.ok and request.at <= fault_sent)
+    return percentile(latencies, _BASELINE_PERCENTILE)
+
+
+def _measure_series(
+    spec: ExpectedSeries, grouped: GroupedEntries, criteria: OutageCriteria, causes: OutageCauses, fault_sent: float
+) -> ProbeSeries:
+    """Find the outages of one series, explain each of them, and add the statistics."""
+    requests = grouped.requests.get(spec.key, ())
+    skipped = grouped.skipped.get(spec.key, ())
+
+    delivered = without_tunnel_failures(spec, requests)
+    since_fault = [request for request in delivered if request.at > fault_sent]
+    outages = find_outages(since_fault, criteria, skipped)
+
+    path = grouped.begin.paths.get(spec.probe.name) or direct_path(spec.probe)
+    failed = [request for request in delivered if not request.ok]
+    explained = [outage.replace(parts=causes.break_down(outage, spec.probe, path, failed)) for outage in outages]
+
+    series = summarize_series(spec, requests, explained, skipped)
+    return series.replace(redundancy=path.redundancy)
+
+
+def _check_recovery(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) -> Iterator[Finding]:
     """Check that the cluster recovered in time. A failure to recover counts as exceeded, not as invalid."""
-    if history.last_reverted is None:
-        if history.first_sent is not None:
+    reverted = faults.last_reverted
+    if reverted is None:
+        if faults.first_sent is not None:
             yield invalid("the fault was never reverted, so recovery could not be checked")
         return
-    healthy_since: float | None = None
-    message = ""
-    checked = False
-    for health in grouped.steady:
-        if health.when == AFTER and health.at >= history.last_reverted:
-            checked = True
-            message = health.message
-            healthy_since = (health.at if healthy_since is None else healthy_since) if health.healthy else None
-    if not checked:
+
+    checks = [check for check in grouped.steady if check.when == AFTER and check.at >= reverted]
+    if not checks:
         yield invalid("cluster health was not recorded after the fault")
-    elif healthy_since is None:
-        yield exceeded(f"the cluster did not become healthy again after the fault{f': {message}' if message else ''}")
-    elif healthy_since - (start := _health_checks_start(grouped, history.last_reverted)) > drill.settle_seconds:
+        return
+
+    healthy_since = _healthy_since(checks)
+    if healthy_since is None:
+        yield exceeded(with_reason("the cluster did not become healthy again after the fault", checks[-1].message))
+        return
+
+    recovery_seconds = healthy_since - _health_checks_start(grouped, reverted)
+    if recovery_seconds > drill.settle_seconds:
         yield exceeded(
-            f"the cluster became healthy again {format_seconds(healthy_since - start)} after the fault was reverted,"
+            f"the cluster became healthy again {format_seconds(recovery_seconds)} after the fault was reverted,"
             f" {format_seconds(drill.settle_seconds)} were allowed"
         )
 
 
+def _healthy_since(checks: Sequence[SteadyStateCheck]) -> float | None:
+    """Return the time from which all checks were healthy, or None if the last one was not."""
+    since: float | None = None
+    for check in reversed(checks):
+        if not check.healthy:
+            break
+        since = check.at
+
+    return since
+
+
 def _health_checks_start(grouped: GroupedEntries, reverted: float) -> float:
     """Return when the health checks started. They wait for a concurrent backup to finish."""
-    return max([reverted, *(event.at for event in grouped.events if event.type == BACKUP_ENDED)])
+    backup_ends = [event.at for event in grouped.events if event.type == BACKUP_ENDED]
+    return max([reverted, *backup_ends])
 
 
 def _check_leftovers(grouped: GroupedEntries) -> Iterator[Finding]:
+    """Yield a finding for everything that the drill changed and could not restore."""
     for event in grouped.events:
-        if event.type == LEFT_BEHIND:
-            yield (exceeded if event.details["severity"] == Severity.ERROR else note)(event.details["message"])
+        if event.type != LEFT_BEHIND:
+            continue
+
+        if event.details["severity"] == Severity.ERROR:
+            yield exceeded(event.details["message"])
+        else:
+            yield note(event.details["message"])

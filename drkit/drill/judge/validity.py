@@ -1,19 +1,28 @@
-"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels."""
+"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels.
+
+These checks are about the measurement, not about the cluster's answer to the fault. A flaw that could change the
+outcome makes the run invalid. A smaller one only adds a note.
+
+The *steady state* is the period before the first fault in which no request may fail. A *window* is the longest outage
+that a probe may have. Points in time are seconds since the start of the record.
+"""
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
+from typing import NamedTuple
 
 from drkit.common.findings import Finding
 from drkit.common.text_format import first_lines
 from drkit.drill.judge.entries import GroupedEntries, SentRequest, UnsentRequest
-from drkit.drill.judge.event_times import FaultHistory
+from drkit.drill.judge.event_times import FaultHistory, with_reason
 from drkit.drill.judge.outages import LATE_SECONDS, ExpectedSeries, percentile
-from drkit.drill.record import BEFORE, DONE, SteadyStateCheck
+from drkit.drill.record import BEFORE, DONE, ProberUsage, SteadyStateCheck
 from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED, Drill, series_name
 from drkit.drill.verdict import Outage, ProbeSeries, format_count, format_seconds, invalid, note
 
@@ -31,41 +40,57 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
     if end is None:
         yield invalid("the record was truncated: it has no end entry")
     elif end.outcome != DONE:
-        yield invalid(f"the drill was {end.outcome}{f': {end.message}' if end.message else ''}")
-    yield from _validate_injection(_last_steady_check(grouped.steady, faults), faults)
+        yield invalid(with_reason(f"the drill was {end.outcome}", end.message))
+
+    steady = _last_check_before_fault(grouped.steady, faults)
+    yield from _validate_injection(steady, faults)
     if not drill.injections:
         yield invalid("the drill has no fault")
+
     if grouped.usage:
-        usage = grouped.usage[-1]
-        share = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
-        if share > _CPU_BUDGET_CORES:
-            yield note(f"the prober used {share:.2f} of a core, above its budget of half a core")
-        if usage.suspended_seconds > _SUSPEND_THRESHOLD_SECONDS:
-            yield invalid(
-                f"this machine was suspended for {format_seconds(usage.suspended_seconds)}:"
-                " nothing was measured in that time"
-            )
+        total_usage = grouped.usage[-1]  # the entries are cumulative
+        yield from _check_prober_usage(total_usage)
+
+
+def _last_check_before_fault(checks: Sequence[SteadyStateCheck], faults: FaultHistory) -> SteadyStateCheck | None:
+    fault_sent = faults.first_sent
+    for check in reversed(checks):
+        precedes_fault = fault_sent is None or check.at <= fault_sent
+        if check.when == BEFORE and precedes_fault:
+            return check
+
+    return None
 
 
 def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -> Iterator[Finding]:
-    """Yield a failed steady state first, because it is the cause of what follows."""
+    """Check that the faults hit a healthy cluster, took effect, and lasted until their revert."""
+    # A failed steady state comes first, because it is the cause of what follows.
     if steady is not None and not steady.healthy:
-        problems = "; ".join(first_lines(steady.message.split("; "), _MAX_LISTED_PROBLEMS))
-        detail = f": {problems}" if problems else ""
+        problems = steady.message.split("; ")
+        reason = "; ".join(first_lines(problems, _MAX_LISTED_PROBLEMS))
         if faults.first_sent is None:
-            yield invalid(f"the cluster was unhealthy before the drill, so no fault was injected{detail}")
+            yield invalid(with_reason("the cluster was unhealthy before the drill, so no fault was injected", reason))
             return
-        yield invalid(f"the steady state did not hold before the fault{detail}")
-    yield from _validate_faults(faults)
+        yield invalid(with_reason("the steady state did not hold before the fault", reason))
 
+    for message in faults.unconfirmed:
+        yield invalid(message)
 
-def _validate_faults(faults: FaultHistory) -> Iterator[Finding]:
-    yield from (invalid(message) for message in faults.unconfirmed)
     for name in faults.ended_early:
         yield invalid(
             f"{name} ended at an unknown time before its revert: the machine restarted, the kernel"
             " ended it, the revert timer fired, or it was reverted manually"
         )
+
+
+def _check_prober_usage(usage: ProberUsage) -> Iterator[Finding]:
+    cores = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
+    if cores > _CPU_BUDGET_CORES:
+        yield note(f"the prober used {cores:.2f} of a core, above its budget of half a core")
+
+    if usage.suspended_seconds > _SUSPEND_THRESHOLD_SECONDS:
+        suspended = format_seconds(usage.suspended_seconds)
+        yield invalid(f"this machine was suspended for {suspended}: nothing was measured in that time")
 
 
 @dataclass(frozen=True)
@@ -74,8 +99,8 @@ class RunTimes:
 
     Attributes:
         steady_since: the start of the steady state, in which no request may fail.
-        fault_sent: when the first fault was sent.
-        reverted: when the last fault was reverted.
+        fault_sent: when the first fault was sent; None if none was.
+        reverted: when the last fault was reverted; None if none was.
         stopped: when the last request of any series was due.
         ended: the end of the record.
     """
@@ -89,9 +114,16 @@ class RunTimes:
 
 def find_run_times(drill: Drill, grouped: GroupedEntries, faults: FaultHistory, ended: float) -> RunTimes:
     """Return the run's reference times. Failures before the steady state count as warm-up."""
-    steady = _last_steady_check(grouped.steady, faults)
-    since = float("-inf") if steady is None else steady.at - drill.steady_seconds
-    return RunTimes(since, faults.first_sent, faults.last_reverted, _last_due(grouped), ended)
+    steady = _last_check_before_fault(grouped.steady, faults)
+    steady_since = -math.inf if steady is None else steady.at - drill.steady_seconds
+
+    return RunTimes(
+        steady_since=steady_since,
+        fault_sent=faults.first_sent,
+        reverted=faults.last_reverted,
+        stopped=_last_due(grouped),
+        ended=ended,
+    )
 
 
 def _last_due(grouped: GroupedEntries) -> float:
@@ -109,45 +141,98 @@ def validate_series(
     if not requests:
         yield invalid(f"{spec.name} sent no requests")
         return
-    yield from _check_gaps(spec, requests, skipped, times)
+
+    recorded: list[SentRequest | UnsentRequest] = [*requests, *skipped]
+    yield from _check_gaps(spec, recorded, times)
+    yield from _check_early_stop(spec, recorded, times)
+
     if spec.probe.kind == CONTROL:
-        if errors := [request.error for request in requests if not request.ok]:
-            detail = f"{len(errors)} of {len(requests)} times{f' ({errors[0]})' if errors[0] else ''}"
-            yield invalid(f"the control probe failed {detail}: the problem is on this machine")
-        latency = percentile(sorted(request.at - request.due for request in requests if request.ok), 0.99)
-        if latency >= spec.probe.every:
-            yield note(
-                f"this machine was busy: the control probe took {format_seconds(latency)} (99th percentile),"
-                " longer than its interval; if the cluster runs on this machine too,"
-                " the load may have caused the outages"
-            )
+        yield from _check_control_probe(spec, requests)
     elif spec.is_judged:
         yield from _check_steady_state(spec, requests, times)
         yield from _check_resolution(spec)
+
     yield from _note_skipped(spec, requests, skipped)
-    yield from check_tunnel_failures(spec, requests, times.steady_since)
+    yield from _check_tunnel_failures(spec, requests, times.steady_since)
 
 
-def _last_steady_check(steady: Sequence[SteadyStateCheck], faults: FaultHistory) -> SteadyStateCheck | None:
-    sent = faults.first_sent
-    return next(
-        (check for check in reversed(steady) if check.when == BEFORE and (sent is None or check.at <= sent)),
-        None,
-    )
+def _check_gaps(
+    spec: ExpectedSeries, recorded: Sequence[SentRequest | UnsentRequest], times: RunTimes
+) -> Iterator[Finding]:
+    """Detect requests that are missing from the record, by the gaps in their numbers."""
+    missing = 0
+    first_missing: int | None = None
+
+    by_number = sorted(recorded, key=lambda request: request.number)
+    for earlier, later in pairwise(by_number):
+        gap = later.number - earlier.number - 1
+        if gap <= 0:
+            continue
+
+        # Requests still in flight at the end of the record are not missing.
+        must_have_finished = int((times.ended - spec.probe.timeout - earlier.due) / spec.probe.every)
+        if must_have_finished > 0:
+            missing += min(gap, must_have_finished)
+            if first_missing is None:
+                first_missing = earlier.number + 1
+
+    if missing:
+        yield invalid(
+            f"the prober starved: {format_count(missing, 'request')} of {spec.name} never sent,"
+            f" starting at number {first_missing}"
+        )
+
+
+def _check_early_stop(
+    spec: ExpectedSeries, recorded: Sequence[SentRequest | UnsentRequest], times: RunTimes
+) -> Iterator[Finding]:
+    last_due = max(request.due for request in recorded)
+    slack = spec.probe.every + spec.probe.timeout
+
+    if times.reverted is not None and last_due < times.reverted - slack:
+        yield invalid(
+            f"{spec.name} stopped {format_seconds(times.reverted - last_due)} before the fault was reverted:"
+            " later outages would have been missed"
+        )
+    elif last_due < times.stopped - slack - _STOPPING_SECONDS:
+        yield invalid(f"{spec.name} stopped {format_seconds(times.stopped - last_due)} before the other probes")
+
+
+def _check_control_probe(spec: ExpectedSeries, requests: Sequence[SentRequest]) -> Iterator[Finding]:
+    """Check this machine. The control probe's requests never leave it, so the cluster cannot make them fail."""
+    errors = [request.error for request in requests if not request.ok]
+    if errors:
+        detail = f"{len(errors)} of {len(requests)} times"
+        if first_error := errors[0]:
+            detail += f" ({first_error})"
+        yield invalid(f"the control probe failed {detail}: the problem is on this machine")
+
+    latencies = sorted(request.latency for request in requests if request.ok)
+    latency_p99 = percentile(latencies, 0.99)
+    if latency_p99 >= spec.probe.every:
+        yield note(
+            f"this machine was busy: the control probe took {format_seconds(latency_p99)} (99th percentile),"
+            " longer than its interval; if the cluster runs on this machine too,"
+            " the load may have caused the outages"
+        )
 
 
 def _check_steady_state(spec: ExpectedSeries, requests: Sequence[SentRequest], times: RunTimes) -> Iterator[Finding]:
     if times.fault_sent is None:
         return
-    before = [request for request in requests if request.at <= times.fault_sent]
-    if not before:
+
+    before_fault = [request for request in requests if request.at <= times.fault_sent]
+    if not before_fault:
         yield invalid(f"{spec.name} finished no request before the fault: its steady state is unknown")
-    failed = [request for request in before if not request.ok]
+        return
+
+    failed = [request for request in before_fault if not request.ok]
     violations = [request for request in failed if request.due >= times.steady_since]
     if violations:
+        seconds_before_fault = times.fault_sent - violations[-1].due
         yield invalid(
             f"the steady state did not hold: {spec.name} failed {format_count(len(violations), 'time')}"
-            f" before the fault, last {format_seconds(times.fault_sent - violations[-1].due)} before it"
+            f" before the fault, last {format_seconds(seconds_before_fault)} before it"
         )
     elif failed:
         yield note(f"{spec.name} failed {format_count(len(failed), 'time')} before its steady state had started")
@@ -156,65 +241,13 @@ def _check_steady_state(spec: ExpectedSeries, requests: Sequence[SentRequest], t
 def _check_resolution(spec: ExpectedSeries) -> Iterator[Finding]:
     window = spec.probe.window
     interval = spec.probe.every
+
+    # A window of 0 means that no request may fail, which any interval can show.
     if window and window < interval:
         yield invalid(
             f"{spec.name}: a window of {format_seconds(window)} cannot be measured"
             f" with a probe interval of {format_seconds(interval)}"
         )
-
-
-def check_lateness(results: Sequence[ProbeSeries], grouped: GroupedEntries) -> Iterator[Finding]:
-    """Yield a finding for each series with late requests. It voids the run only if it could change the outcome."""
-    delays = [_SendDelays.of(series, grouped) for series in results]
-    is_decided = any(delay.certainly_exceeded for delay in delays)
-    for delay in delays:
-        series = delay.series
-        name = series_name(series.probe, session=series.session)
-        message = f"the prober was late: requests of {name} were sent up to {format_seconds(delay.worst)} late"
-        if delay.possibly_exceeded and not is_decided:
-            yield invalid(f"{message}, enough to change the verdict")
-        elif delay.worst > series.every:
-            yield note(f"{message}: a shorter outage could have been missed")
-
-
-@dataclass(frozen=True)
-class _SendDelays:
-    """The requests of a series that were not sent on schedule."""
-
-    series: ProbeSeries
-    late: Sequence[SentRequest | UnsentRequest]
-
-    @classmethod
-    def of(cls, series: ProbeSeries, grouped: GroupedEntries) -> _SendDelays:
-        key = series.probe, series.session
-        requests: list[SentRequest | UnsentRequest] = [*grouped.requests.get(key, ()), *grouped.skipped.get(key, ())]
-        return cls(series, [request for request in requests if request.lateness >= LATE_SECONDS])
-
-    @property
-    def worst(self) -> float:
-        return max((request.lateness for request in self.late), default=0.0)
-
-    @property
-    def certainly_exceeded(self) -> bool:
-        return any(excess > error for excess, error in self._excesses())
-
-    @property
-    def possibly_exceeded(self) -> bool:
-        window = self.series.window
-        hides_outage = window is not None and self.worst > max(window, self.series.every)
-        return hides_outage or any(excess > -error for excess, error in self._excesses())
-
-    def _excesses(self) -> Iterator[tuple[float, float]]:
-        """Yield by how much each outage exceeded the window, and how far late requests may have moved its edges."""
-        if self.series.window is not None:
-            for outage in self.series.outages:
-                error = self._delay_at(outage.first_failure) + self._delay_at(outage.first_failure + outage.seconds)
-                yield outage.observed_seconds - self.series.window, error
-
-    def _delay_at(self, edge: float) -> float:
-        margin = 2 * self.series.every
-        near = (request for request in self.late if -margin <= edge - request.due <= request.lateness + margin)
-        return max((request.lateness for request in near), default=0.0)
 
 
 def _note_skipped(
@@ -223,70 +256,125 @@ def _note_skipped(
     """Note skipped requests, because little is known about the target during that time."""
     if not skipped:
         return
+
+    gaps = []
+    for earlier, later in pairwise(requests):
+        skipped_in_between = later.number - earlier.number > 1
+        if earlier.ok and skipped_in_between:
+            gaps.append(later.due - earlier.due)
+
     message = f"{spec.name}: {format_count(len(skipped), 'request')} skipped: session busy"
-    gaps = [
-        later.due - earlier.due
-        for earlier, later in pairwise(requests)
-        if earlier.ok and later.number - earlier.number > 1
-    ]
     if gaps:
         message += f"; requests were up to {format_seconds(max(gaps))} apart: a shorter outage could have been missed"
     yield note(message)
 
 
-def _check_gaps(
-    spec: ExpectedSeries, requests: Sequence[SentRequest], skipped: Sequence[UnsentRequest], times: RunTimes
-) -> Iterator[Finding]:
-    """Detect requests that are missing from the record."""
-    missing = 0
-    first_missing = 0
-    interval = spec.probe.every
-    timeout = spec.probe.timeout
-    scheduled: list[SentRequest | UnsentRequest] = [*requests, *skipped]
-    ordered = sorted(scheduled, key=lambda request: request.number)
-    for earlier, later in pairwise(ordered):
-        absent = later.number - earlier.number - 1
-        if absent > 0:
-            # Requests still in flight at the end of the record are not missing.
-            finished = int((times.ended - timeout - earlier.due) / interval)
-            dropped = max(0, min(absent, finished))
-            if dropped and not missing:
-                first_missing = earlier.number + 1
-            missing += dropped
-    if missing:
-        yield invalid(
-            f"the prober starved: {format_count(missing, 'request')} of {spec.name} never sent,"
-            f" starting at number {first_missing}"
-        )
-    newest = max(request.due for request in scheduled)
-    slack = interval + timeout
-    if times.reverted is not None and newest < times.reverted - slack:
-        yield invalid(
-            f"{spec.name} stopped {format_seconds(times.reverted - newest)} before the fault was reverted:"
-            " later outages would have been missed"
-        )
-    elif newest < times.stopped - slack - _STOPPING_SECONDS:
-        yield invalid(f"{spec.name} stopped {format_seconds(times.stopped - newest)} before the other probes")
+def check_lateness(all_series: Sequence[ProbeSeries], grouped: GroupedEntries) -> Iterator[Finding]:
+    """Yield findings about requests that were sent late. They make the run invalid only if the outcome is in doubt."""
+    all_delays = [_SendDelays.of(series, grouped) for series in all_series]
+
+    # One window that is exceeded beyond doubt decides the outcome, however late the other series were.
+    is_decided = any(delays.certainly_exceeded for delays in all_delays)
+
+    for delays in all_delays:
+        series = delays.series
+        name = series_name(series.probe, session=series.session)
+        message = f"the prober was late: requests of {name} were sent up to {format_seconds(delays.worst)} late"
+
+        if delays.possibly_exceeded and not is_decided:
+            yield invalid(f"{message}, enough to change the verdict")
+        elif delays.worst > series.every:
+            yield note(f"{message}: a shorter outage could have been missed")
+
+
+class _Excess(NamedTuple):
+    """By how much an outage exceeded its window: ``seconds`` ± ``error``.
+
+    Attributes:
+        seconds: negative if the outage was shorter than the window.
+        error: how far late requests may have moved the outage's start and end.
+    """
+
+    seconds: float
+    error: float
+
+
+@dataclass(frozen=True)
+class _SendDelays:
+    """The requests of a series that were not sent on schedule, and what they mean for its window."""
+
+    series: ProbeSeries
+    late_requests: Sequence[SentRequest | UnsentRequest]
+
+    @classmethod
+    def of(cls, series: ProbeSeries, grouped: GroupedEntries) -> _SendDelays:
+        key = (series.probe, series.session)
+        requests: list[SentRequest | UnsentRequest] = [*grouped.requests.get(key, ()), *grouped.skipped.get(key, ())]
+        return cls(series, [request for request in requests if request.lateness >= LATE_SECONDS])
+
+    @property
+    def worst(self) -> float:
+        """The longest delay in seconds."""
+        return max((request.lateness for request in self.late_requests), default=0.0)
+
+    @property
+    def certainly_exceeded(self) -> bool:
+        return any(excess.seconds > excess.error for excess in self._excesses())
+
+    @property
+    def possibly_exceeded(self) -> bool:
+        window = self.series.window
+        could_hide_outage = window is not None and self.worst > max(window, self.series.every)
+        return could_hide_outage or any(excess.seconds > -excess.error for excess in self._excesses())
+
+    def _excesses(self) -> Iterator[_Excess]:
+        window = self.series.window
+        if window is None:
+            return
+
+        for outage in self.series.outages:
+            delay_at_start = self._delay_at(outage.first_failure)
+            delay_at_end = self._delay_at(outage.first_failure + outage.seconds)
+            yield _Excess(seconds=outage.observed_seconds - window, error=delay_at_start + delay_at_end)
+
+    def _delay_at(self, edge: float) -> float:
+        """Return the longest delay of a request that was waiting to be sent within two intervals of time ``edge``."""
+        margin = 2 * self.series.every
+
+        longest = 0.0
+        for request in self.late_requests:
+            if -margin <= edge - request.due <= request.lateness + margin:
+                longest = max(longest, request.lateness)
+
+        return longest
 
 
 def without_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest]) -> Sequence[SentRequest]:
-    """Return the requests that did not fail in drkit's own tunnel.
+    """Return the requests that did not fail in drkit's own SSH tunnel to the target.
 
     If the probe deliberately passes through the faulted node, the tunnel is part of the measurement and all requests
     count.
     """
-    via_faulted_node = spec.probe.options.get("via") == VIA_AFFECTED
-    return requests if via_faulted_node else [request for request in requests if not request.tunnel_failed]
+    if spec.probe.options.get("via") == VIA_AFFECTED:
+        return requests
+    return [request for request in requests if not request.tunnel_failed]
 
 
-def check_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest], since: float) -> Iterator[Finding]:
+def _count_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest]) -> int:
+    return len(requests) - len(without_tunnel_failures(spec, requests))
+
+
+def _check_tunnel_failures(spec: ExpectedSeries, requests: Sequence[SentRequest], since: float) -> Iterator[Finding]:
     """Yield a finding if tunnel failures left the target unobserved."""
-    delivered = without_tunnel_failures(spec, requests)
-    if len(delivered) == len(requests):
+    failures = _count_tunnel_failures(spec, requests)
+    if not failures:
         return
+
     downtime = _longest_tunnel_downtime([request for request in requests if request.due >= since])
-    message = f"{format_count(len(requests) - len(delivered), 'request')} of {spec.name} failed in the tunnel"
-    if spec.is_judged and downtime > max(spec.probe.window or 0.0, spec.probe.every):
+    could_hide_outage = downtime > max(spec.probe.window or 0.0, spec.probe.every)
+
+    message = f"{format_count(failures, 'request')} of {spec.name} failed in the tunnel"
+    if spec.is_judged and could_hide_outage:
         yield invalid(f"{message}: the target was unobserved for {format_seconds(downtime)}, longer than its window")
     else:
         yield note(f"{message} because its node was unreachable: this does not count as an outage")
@@ -300,16 +388,19 @@ def check_adjacent_tunnel_failures(
     ``requests`` must include the tunnel failures and be sorted by due time.
     """
     window = spec.probe.window
-    if not window or not spec.is_judged or len(without_tunnel_failures(spec, requests)) == len(requests):
+    if not window or not spec.is_judged or not _count_tunnel_failures(spec, requests):
         return
+
     for outage in outages:
+        # If the tunnel was down before the first failure, the outage may have started earlier.
+        longest = outage.seconds + _tunnel_downtime_before(requests, outage.first_failure)
+
+        # If it was down before the end, the outage may have ended one interval after its last failure.
+        shortest = outage.observed_seconds
         end = requests[-1].due if outage.first_success is None else outage.first_success
-        before = _tunnel_downtime_before(requests, outage.first_failure)
-        after = (
-            max(0.0, end - outage.last_failure - spec.probe.every) if _tunnel_downtime_before(requests, end) else 0.0
-        )
-        shortest = outage.observed_seconds - after
-        longest = outage.seconds + before
+        if _tunnel_downtime_before(requests, end):
+            shortest -= max(0.0, end - outage.last_failure - spec.probe.every)
+
         if shortest <= window < longest:
             yield invalid(
                 f"{spec.name} was down for {format_seconds(max(0.0, shortest))} to {format_seconds(longest)},"
@@ -319,19 +410,28 @@ def check_adjacent_tunnel_failures(
 
 def _tunnel_downtime_before(requests: Sequence[SentRequest], due: float) -> float:
     """Return for how many seconds the tunnel had been failing at time ``due``."""
-    since = due
-    for request in reversed(requests[: bisect_left(requests, due, key=attrgetter("due"))]):
+    position = bisect_left(requests, due, key=attrgetter("due"))
+
+    down_since = due
+    for request in reversed(requests[:position]):
         if not request.tunnel_failed:
             break
-        since = request.due
-    return due - since
+        down_since = request.due
+
+    return due - down_since
 
 
 def _longest_tunnel_downtime(requests: Sequence[SentRequest]) -> float:
     longest = 0.0
-    start = None
+    down_since: float | None = None
+
     for request in requests:
-        if start is not None:
-            longest = max(longest, request.due - start)
-        start = (request.due if start is None else start) if request.tunnel_failed else None
+        if down_since is not None:
+            longest = max(longest, request.due - down_since)
+
+        if not request.tunnel_failed:
+            down_since = None
+        elif down_since is None:
+            down_since = request.due
+
     return longest
