@@ -1,4 +1,11 @@
-"""The interface of probe clients, and the connections and errors that all of them share."""
+"""The interface of probe clients, and the connections and errors that all of them share.
+
+A ``ProbeClient`` knows one probe's target and opens a ``ProbeConnection``, which sends requests. A ``Dialer`` chooses
+the address: the target's own, or the local end of an SSH tunnel that the prober's parent process keeps open.
+
+There are two kinds of error. One of the target or the tunnel is a result, and is recorded with a short reason. A
+``LocalProberError`` stops the prober, so that a problem of this machine is not recorded as an outage.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +28,10 @@ if TYPE_CHECKING:
 TLS_SHUTDOWN_SECONDS = 1.0
 """Timeout for the peer's TLS shutdown. asyncio's default is 30 seconds."""
 _MAX_BUFFER_BYTES = 16 * 1024 * 1024
+"""A connection with more unread data is aborted."""
 
 Address = tuple[str, int]
+"""A host and a port."""
 
 _LOCAL_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL})
 """Errors caused by the prober running out of file descriptors, memory or ports."""
@@ -57,8 +66,8 @@ class ProbeReply:
     """The result of a successful request.
 
     Attributes:
-        server: for SQL, the address of the server that responded.
-        timeline: for SQL, the server's timeline if it is a primary.
+        server: for SQL, the address of the PostgreSQL server that responded.
+        timeline: for SQL, its timeline if it is a primary. Every promotion increments the timeline.
     """
 
     server: str = ""
@@ -120,7 +129,7 @@ class ProbeStream(asyncio.Protocol):
     """A buffered TCP connection, with or without TLS. Created by ``Dialer.connect``.
 
     asyncio's own streams do not report a closed connection while unread data remains, which is exactly the case after a
-    server's final error message.
+    peer's final error message.
 
     Attributes:
         buffer: bytes received and not yet consumed.
@@ -174,11 +183,14 @@ class ProbeStream(asyncio.Protocol):
             OSError: the connection broke.
         """
         if not self.ended:
+            size_before = len(self.buffer)
             self._waiter = asyncio.get_running_loop().create_future()
-            size = len(self.buffer)
             await self._waiter
-            if len(self.buffer) > size:
+
+            # The wait also ends if the connection does.
+            if len(self.buffer) > size_before:
                 return
+
         raise self._error or EOFError
 
     async def receive_at_least(self, size: int) -> None:
@@ -223,6 +235,7 @@ def create_tls_context(authority: str = "") -> ssl.SSLContext:
         context = ssl.create_default_context(cadata=authority or None)
     except ssl.SSLError as error:
         raise ValueError(f"the certificate authority is not valid PEM: {error.reason}") from error
+
     # Cluster CAs often omit the key identifiers that newer Python versions require.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
@@ -230,35 +243,49 @@ def create_tls_context(authority: str = "") -> ssl.SSLContext:
 
 def sanitize_reason(text: str) -> str:
     """Reduce text from a target to one short, printable line."""
-    cleaned = "".join(char if char.isprintable() else " " for char in text[: 4 * _MAX_REASON_LENGTH])
-    return " ".join(cleaned.split())[:_MAX_REASON_LENGTH]
+    beginning = text[: 4 * _MAX_REASON_LENGTH]  # more than needed, because runs of white space shrink
+    printable = "".join(char if char.isprintable() else " " for char in beginning)
+    line = " ".join(printable.split())
+    return line[:_MAX_REASON_LENGTH]
 
 
 def failure_reason(error: BaseException) -> str:
-    """Return a short reason for a failed request.
+    """Return a short reason for a failed request, such as ``refused``. An unexpected error is raised again.
 
     Raises:
         LocalProberError: the cause lies on this machine and not with the target.
     """
     if isinstance(error, RequestFailed):
         return error.reason
+    if isinstance(error, EOFError):
+        return "closed"
+
+    # These are subclasses of OSError, so they must come before it.
     if isinstance(error, ssl.SSLCertVerificationError):
         return sanitize_reason(f"certificate: {error.verify_message}")
     if isinstance(error, ssl.SSLError):
-        return sanitize_reason(f"TLS: {getattr(error, 'reason', None) or error}")
+        detail = getattr(error, "reason", None) or error
+        return sanitize_reason(f"TLS: {detail}")
     if isinstance(error, TimeoutError):
         return "timeout"
-    if isinstance(error, EOFError):
-        return "closed"
+
     if isinstance(error, OSError):
         if error.errno in _LOCAL_ERRNOS:
             raise LocalProberError(f"the prober ran out of local resources: {error.strerror}") from error
-        return _ERRNO_REASONS.get(error.errno or 0) or sanitize_reason(error.strerror or str(error))
+
+        short_reason = _ERRNO_REASONS.get(error.errno or 0)
+        return short_reason or sanitize_reason(error.strerror or str(error))
+
     raise error
 
 
 class TunnelAddresses:
-    """The current local addresses of the tunnels. The parent reopens tunnels that are reported broken."""
+    """The current local addresses of the tunnels. The parent process reopens tunnels that are reported broken.
+
+    Args:
+        addresses: by the tunnel's name; None while a tunnel is broken.
+        on_broken: called with the name of a tunnel, once each time that it breaks.
+    """
 
     def __init__(self, addresses: dict[str, Address | None], on_broken: Callable[[str], None]) -> None:
         self.addresses = addresses
@@ -288,17 +315,29 @@ class Dialer:
     def __init__(self, target: ProbeAddress, tunnels: TunnelAddresses) -> None:
         self._tunnel = target.tunnel
         self._tunnels = tunnels
-        self._addresses = itertools.cycle([] if target.tunnel else resolve_host(target.host, target.port))
+
+        # The name is resolved only once. Connections then use its addresses in turn.
+        direct_addresses: Sequence[Address] = ()
+        if not target.tunnel:
+            direct_addresses = resolve_host(target.host, target.port)
+        self._direct_addresses = itertools.cycle(direct_addresses)
 
     @contextmanager
     def attempt(self) -> Iterator[Address]:
-        """Yield the address to connect to. A tunnel that refuses the connection is reported as broken."""
-        address = self._tunnels.lookup(self._tunnel) if self._tunnel else next(self._addresses)
+        """Yield the address to connect to. Connect inside the context, so that a broken tunnel is noticed.
+
+        Raises:
+            RequestFailed: the tunnel is broken.
+        """
+        if not self._tunnel:
+            yield next(self._direct_addresses)
+            return
+
+        address = self._tunnels.lookup(self._tunnel)
         try:
             yield address
         except ConnectionRefusedError as error:
-            if not self._tunnel:
-                raise
+            # The local end of a working tunnel accepts every connection, even if the target is down.
             self._tunnels.mark_broken(self._tunnel, address)
             raise RequestFailed(TUNNEL) from error
 
@@ -309,14 +348,16 @@ class Dialer:
             RequestFailed: the tunnel is broken.
             OSError: the connection fails.
         """
-        with self.attempt() as address:
+        with self.attempt() as (host, port):
             _, stream = await asyncio.get_running_loop().create_connection(
                 ProbeStream,
-                *address,
+                host,
+                port,
                 ssl=context,
                 server_hostname=server_name,
                 ssl_shutdown_timeout=None if context is None else TLS_SHUTDOWN_SECONDS,
             )
+
         return stream
 
 
@@ -329,10 +370,17 @@ def resolve_host(host: str, port: int) -> Sequence[Address]:
     try:
         results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     except OSError as error:
-        raise LocalProberError(
-            f"cannot resolve {host}: {error.strerror}; configure an address to connect to"
-        ) from error
-    family = results[0][0]
-    return list(
-        dict.fromkeys((str(address[0]), int(address[1])) for kind, _, _, _, address in results if kind == family)
-    )
+        message = f"cannot resolve {host}: {error.strerror}; configure an address to connect to"
+        raise LocalProberError(message) from error
+
+    # getaddrinfo sorts its results by preference.
+    preferred_family, *_ = results[0]
+
+    addresses: list[Address] = []
+    for family, _, _, _, socket_address in results:
+        ip_address, resolved_port = socket_address[:2]  # IPv6 has two more fields
+        address = (str(ip_address), int(resolved_port))
+        if family == preferred_family and address not in addresses:
+            addresses.append(address)
+
+    return addresses

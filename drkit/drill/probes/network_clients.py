@@ -1,4 +1,9 @@
-"""Clients for the probe kinds ``http``, ``kube-api``, ``tcp``, ``control`` and ``dns``."""
+"""Clients for the probe kinds ``http``, ``kube-api``, ``tcp``, ``control`` and ``dns``.
+
+Each protocol has a client, which knows the target and opens connections, and a connection, which sends one request at a
+time. ``ProbeClient`` and ``ProbeConnection`` in ``client.py`` document their members. HTTP uses h11, which encodes and
+parses messages but does no I/O of its own.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,8 @@ from drkit.drill.probes.client import (
 )
 from drkit.drill.probes.prober_config import DnsRequest, HttpRequest, KubeApiRequest, ProbeAddress, TcpRequest
 
+_HTTP_PORT = 80
+_HTTPS_PORT = 443
 _MAX_HEADER_BYTES = 64 * 1024
 _URL_SAFE_CHARACTERS = "%/?:@!$&'()*+,;=~[]"
 """Characters that need no escaping in a URL (RFC 3986), plus ``%`` to preserve existing escapes."""
@@ -71,29 +78,50 @@ class HttpProbeClient:
         server_name: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        parts = urlsplit(request.url)
-        secure = parts.scheme == "https"
-        host = parts.hostname or ""
-        self._dialer = Dialer(request.connect or ProbeAddress(host, parts.port or (443 if secure else 80)), tunnels)
-        self._context = (context or create_tls_context(request.authority)) if secure else None
-        self._server_name = (server_name or host) if secure else None
+        url = urlsplit(request.url)
+        host = url.hostname or ""
+        uses_tls = url.scheme == "https"
+
+        default_port = _HTTPS_PORT if uses_tls else _HTTP_PORT
+        address = request.connect or ProbeAddress(host, url.port or default_port)
+        self._dialer = Dialer(address, tunnels)
+
+        self._context: ssl.SSLContext | None = None
+        self._server_name: str | None = None
+        self._https_prefix = b""
+        if uses_tls:
+            self._context = context or create_tls_context(request.authority)
+            self._server_name = server_name or host
+        else:
+            self._https_prefix = f"https://{host}".encode()
+
+        self._request = _build_get_request(request.url, headers or {})
         self._accept = request.accept
-        self._https_prefix = b"" if secure else f"https://{host}".encode()
-        all_headers = {
-            "Host": parts.netloc.rpartition("@")[2],
-            "User-Agent": f"drkit/{__version__}",
-            "Accept": "*/*",
-            **(headers or {}),
-        }
-        target = quote((parts.path or "/") + (f"?{parts.query}" if parts.query else ""), safe=_URL_SAFE_CHARACTERS)
-        try:
-            self._request = h11.Request(method="GET", target=target, headers=list(all_headers.items()))
-        except (h11.LocalProtocolError, UnicodeError) as error:
-            raise ValueError(f"{request.url}: cannot build the request: {error}") from None
 
     async def open(self) -> HttpProbeConnection:
         stream = await self._dialer.connect(self._context, self._server_name)
         return HttpProbeConnection(stream, self._request, self._accept, self._https_prefix)
+
+
+def _build_get_request(url: str, extra_headers: Mapping[str, str]) -> h11.Request:
+    parts = urlsplit(url)
+    _credentials, _, host_and_port = parts.netloc.rpartition("@")
+    headers = {
+        "Host": host_and_port,
+        "User-Agent": f"drkit/{__version__}",
+        "Accept": "*/*",
+        **extra_headers,
+    }
+
+    target = parts.path or "/"
+    if parts.query:
+        target += f"?{parts.query}"
+    escaped_target = quote(target, safe=_URL_SAFE_CHARACTERS)
+
+    try:
+        return h11.Request(method="GET", target=escaped_target, headers=list(headers.items()))
+    except (h11.LocalProtocolError, UnicodeError) as error:
+        raise ValueError(f"{url}: cannot build the request: {error}") from None
 
 
 class HttpProbeConnection(StreamConnection):
@@ -109,41 +137,51 @@ class HttpProbeConnection(StreamConnection):
         self._request = request
         self._accept = accept
         self._https_prefix = https_prefix
-        self._state = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
+        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
 
     @property
     def ended(self) -> bool:
-        """Whether the server closed the connection or sent ``Connection: close``."""
-        return super().ended or self._state.our_state is h11.MUST_CLOSE
+        """Whether the web server closed the connection or sent ``Connection: close``."""
+        return super().ended or self._http.our_state is h11.MUST_CLOSE
 
     async def request(self, row: int | None) -> ProbeReply:  # noqa: ARG002 - required by the protocol
         try:
-            if self._state.our_state is h11.DONE:
-                self._state.start_next_cycle()
-            head = self._state.send(self._request) or b""
-            self._stream.write(head + (self._state.send(h11.EndOfMessage()) or b""))
+            self._send_request()
             status, location = await self._read_response()
         except h11.RemoteProtocolError as error:
             # h11 has many messages for a truncated response, so check the stream instead.
             if self._stream.ended:
                 raise EOFError from error
             raise RequestFailed(sanitize_reason(f"invalid HTTP: {error}")) from error
-        first, last = self._accept
-        if not first <= status <= last:
+
+        lowest, highest = self._accept
+        if not lowest <= status <= highest:
             raise RequestFailed(str(status))
+
+        # A redirect to HTTPS proves nothing: an ingress sends it even if its backend is down.
         if self._https_prefix and location.lower().startswith(self._https_prefix):
-            # An ingress sends this redirect even if its backend is down.
             raise RequestFailed(f"{status} to https")
+
         return EMPTY_REPLY
+
+    def _send_request(self) -> None:
+        is_reused = self._http.our_state is h11.DONE
+        if is_reused:
+            self._http.start_next_cycle()
+
+        head = self._http.send(self._request) or b""
+        end = self._http.send(h11.EndOfMessage()) or b""
+        self._stream.write(head + end)
 
     async def _read_response(self) -> tuple[int, bytes]:
         """Read a complete response and return its status and ``Location`` header."""
         status = 0
         location = b""
+
         while True:
-            event = self._state.next_event()
+            event = self._http.next_event()
             if event is h11.NEED_DATA:
-                await self._feed()
+                await self._feed_parser()
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 location = dict(event.headers).get(b"location", b"")
@@ -152,12 +190,13 @@ class HttpProbeConnection(StreamConnection):
             elif isinstance(event, h11.ConnectionClosed):
                 raise EOFError
 
-    async def _feed(self) -> None:
+    async def _feed_parser(self) -> None:
         """Pass received data to the parser. Empty data signals EOF, which terminates some responses."""
         if not self._stream.buffer and not self._stream.ended:
             with suppress(EOFError):
                 await self._stream.receive()
-        self._state.receive_data(self._stream.take())
+
+        self._http.receive_data(self._stream.take())
 
 
 def create_kube_api_client(request: KubeApiRequest, tunnels: TunnelAddresses) -> HttpProbeClient:
@@ -169,8 +208,10 @@ def create_kube_api_client(request: KubeApiRequest, tunnels: TunnelAddresses) ->
         ConfigurationError: the kubeconfig's credentials are unavailable or invalid.
     """
     connection = HttpTransport(request.access, SystemClock()).connection()
+    readyz = HttpRequest(url=request.access.server + _READYZ_PATH, connect=request.connect, accept=_READYZ_STATUSES)
+
     return HttpProbeClient(
-        HttpRequest(request.access.server + _READYZ_PATH, request.connect, accept=_READYZ_STATUSES),
+        readyz,
         tunnels,
         context=connection.context,
         server_name=connection.server_name,
@@ -179,7 +220,7 @@ def create_kube_api_client(request: KubeApiRequest, tunnels: TunnelAddresses) ->
 
 
 class TcpProbeClient:
-    """Client of ``tcp`` probes.
+    """Client of ``tcp`` probes: connects, optionally sends a text, and waits for the expected text.
 
     Args:
         timeout: seconds without a TCP acknowledgement after which a session counts as broken.
@@ -194,12 +235,16 @@ class TcpProbeClient:
         self._expect = request.expect.encode()
         self._timeout = timeout
         self._request = request
-        self._context = create_tls_context("") if request.server_name else None
+        self._context = create_tls_context() if request.server_name else None
 
     async def open(self) -> TcpProbeConnection:
         stream = await self._dialer.connect(self._context, self._request.server_name or None)
+
         if self._request.proxy_protocol:
-            stream.write(proxy_header(*map(stream.transport.get_extra_info, ("sockname", "peername"))))
+            source = stream.transport.get_extra_info("sockname")
+            destination = stream.transport.get_extra_info("peername")
+            stream.write(proxy_header(source, destination))
+
         _enable_keepalive(stream.transport.get_extra_info("socket"), self._timeout)
         return TcpProbeConnection(stream, self._payload, self._expect)
 
@@ -215,13 +260,16 @@ class TcpProbeConnection(StreamConnection):
     async def request(self, row: int | None) -> ProbeReply:  # noqa: ARG002 - required by the protocol
         if self._payload:
             self._stream.write(self._payload)
+
         while self._expect not in self._stream.buffer:
             if len(self._stream.buffer) > MAX_BANNER_BYTES:
                 raise RequestFailed("unexpected response")
             await self._stream.receive()
-        self._stream.take()
+
+        self._stream.take()  # this response must not satisfy the next request
         if not self._payload:
-            self._expect = b""  # a greeting is sent only once
+            self._expect = b""  # the peer sends its greeting only once
+
         if self.ended:
             raise EOFError
         return EMPTY_REPLY
@@ -229,9 +277,9 @@ class TcpProbeConnection(StreamConnection):
 
 def create_control_client(address: Address, tunnels: TunnelAddresses, timeout: float) -> TcpProbeClient:
     """Return a client for the echo server in the prober's parent."""
-    return TcpProbeClient(
-        TcpRequest(ProbeAddress(*address), send=_ECHO_PAYLOAD, expect=_ECHO_PAYLOAD), tunnels, timeout
-    )
+    host, port = address
+    echo = TcpRequest(ProbeAddress(host, port), send=_ECHO_PAYLOAD, expect=_ECHO_PAYLOAD)
+    return TcpProbeClient(echo, tunnels, timeout)
 
 
 def _enable_keepalive(connection: socket.socket, timeout: float) -> None:
@@ -239,13 +287,15 @@ def _enable_keepalive(connection: socket.socket, timeout: float) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, math.ceil(timeout * 1000))
+
+    timeout_milliseconds = math.ceil(timeout * 1000)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_milliseconds)
 
 
 class DnsProbeClient:
-    """Client of ``dns`` probes: looks up one name on one server and expects at least one record.
+    """Client of ``dns`` probes: looks up one name on one DNS server and expects at least one record.
 
-    It uses TCP, because an SSH tunnel cannot carry UDP. A server may close an idle connection at any time
+    It uses TCP, because an SSH tunnel cannot carry UDP. A DNS server may close an idle connection at any time
     (RFC 7766, 6.2.3).
     """
 
@@ -257,7 +307,8 @@ class DnsProbeClient:
         self._dialer = Dialer(request.server, tunnels)
 
     async def open(self) -> DnsProbeConnection:
-        return DnsProbeConnection(await self._dialer.connect(), self._name)
+        stream = await self._dialer.connect()
+        return DnsProbeConnection(stream, self._name)
 
 
 class DnsProbeConnection(StreamConnection):
@@ -271,18 +322,22 @@ class DnsProbeConnection(StreamConnection):
         query = dns.message.make_query(self._name, "A")
         wire = query.to_wire()
         self._stream.write(len(wire).to_bytes(_DNS_LENGTH_BYTES, "big") + wire)
+
         await self._stream.receive_at_least(_DNS_LENGTH_BYTES)
         size = int.from_bytes(self._stream.take(_DNS_LENGTH_BYTES), "big")
         await self._stream.receive_at_least(size)
-        return _check_dns_response(query, self._stream.take(size))
+
+        _check_dns_response(query, self._stream.take(size))
+        return EMPTY_REPLY
 
 
-def _check_dns_response(query: dns.message.Message, wire: bytes) -> ProbeReply:
+def _check_dns_response(query: dns.message.Message, wire: bytes) -> None:
     """Raise ``RequestFailed`` unless the response matches the query and contains a record."""
     try:
         response = dns.message.from_wire(wire, ignore_trailing=True)
     except dns.exception.DNSException as error:
         raise RequestFailed("invalid DNS") from error
+
     if not query.is_response(response):
         raise RequestFailed("unexpected response")
     if response.rcode() != dns.rcode.NOERROR:
@@ -291,4 +346,3 @@ def _check_dns_response(query: dns.message.Message, wire: bytes) -> ProbeReply:
         raise RequestFailed("truncated")
     if not response.answer:
         raise RequestFailed("no record")
-    return EMPTY_REPLY

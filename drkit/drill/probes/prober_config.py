@@ -75,6 +75,7 @@ class SqlRequest:
     """A statement on the PostgreSQL table defined in ``drkit.drill.probes.database``.
 
     Attributes:
+        dsn: a libpq connection string, including the password.
         run: the drill's id, stored in each row.
         connect: overrides the host and port of ``dsn``.
     """
@@ -98,7 +99,7 @@ class KubeApiRequest:
 
 @dataclass(frozen=True)
 class DnsRequest:
-    """A query for the IPv4 address of a name."""
+    """A query for the IPv4 address of ``name``, sent over TCP to the DNS server at ``server``."""
 
     server: ProbeAddress
     name: str
@@ -106,7 +107,7 @@ class DnsRequest:
 
 @dataclass(frozen=True)
 class ControlRequest:
-    """A loopback request to the prober's parent, which reveals problems on the local machine."""
+    """A loopback request to the prober's parent, which reveals problems on this machine."""
 
 
 AnyRequest = HttpRequest | TcpRequest | SqlRequest | KubeApiRequest | DnsRequest | ControlRequest
@@ -124,30 +125,43 @@ _REQUEST_TYPES: Mapping[str, type[AnyRequest]] = {
 
 @dataclass(frozen=True)
 class ConfiguredProbe:
-    """A probe and its request. Raises ``ValueError`` if the combination is invalid."""
+    """A probe and the request that it sends.
+
+    Raises:
+        ValueError: the request does not fit the probe's kind, a time is too short, or a TCP request through a tunnel
+            expects no response.
+    """
 
     probe: Probe
     request: AnyRequest
 
     def __post_init__(self) -> None:
-        if not isinstance(self.request, _REQUEST_TYPES.get(self.probe.kind, ())):
-            raise ValueError(f"{self.probe.name}: wrong request type for a probe of kind {self.probe.kind}")  # noqa: TRY004 - a mismatch of values
-        if self.probe.every < MIN_SECONDS or self.probe.timeout < MIN_SECONDS:
-            raise ValueError(f"{self.probe.name}: every and timeout must be at least {MIN_SECONDS} seconds")
-        if isinstance(self.request, TcpRequest) and self.request.connect.tunnel and not self.request.expect:
-            raise ValueError(f"{self.probe.name}: a tunnel always accepts connections: set the response to expect")
+        probe = self.probe
+        request = self.request
+
+        expected_type = _REQUEST_TYPES.get(probe.kind)
+        fits_kind = expected_type is not None and isinstance(request, expected_type)
+        if not fits_kind:
+            raise ValueError(f"{probe.name}: wrong request type for a probe of kind {probe.kind}")
+
+        if probe.every < MIN_SECONDS or probe.timeout < MIN_SECONDS:
+            raise ValueError(f"{probe.name}: every and timeout must be at least {MIN_SECONDS} seconds")
+
+        if isinstance(request, TcpRequest) and request.connect.tunnel and not request.expect:
+            raise ValueError(f"{probe.name}: a tunnel always accepts connections: set the response to expect")
 
 
 class ProberConfig(Value):
     """Everything that the prober receives at startup.
 
     Attributes:
+        record: the file of the drill that results are appended to.
         start: the monotonic time at the start of the record.
         tunnels: the local address of each tunnel, or None if it is broken.
         control: the address of the parent's echo server.
     """
 
-    # The request types differ only in their fields, so extra fields must not match.
+    # JSON does not name the type of a request. Pydantic finds it by the fields, so extra fields must not match.
     model_config = ConfigDict(extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
 
     record: Path
@@ -165,10 +179,11 @@ class TunnelUpdate(Value):
 
 
 def config_secrets(config: ProberConfig) -> list[str]:
-    """Return the secrets to redact, apart from those in connection strings."""
+    """Return the secrets to redact, except passwords in connection strings: parsing these registers them."""
     secrets = []
     for spec in config.specs:
         if isinstance(spec.request, KubeApiRequest):
             credentials = spec.request.access.credentials
             secrets += [credentials.token, credentials.key.decode(errors="replace")]
+
     return [secret for secret in secrets if secret]

@@ -1,4 +1,11 @@
-"""Clients for the probe kinds ``sql-read`` and ``sql-write``."""
+"""Clients for the probe kinds ``sql-read`` and ``sql-write``.
+
+Each request is one statement in autocommit mode. It returns the address and timeline of the PostgreSQL server that ran
+it, so that the judge can detect two primaries.
+
+A write is *in doubt* from when it is sent until PostgreSQL acknowledges it or reports an error that rolled it back. If
+the request fails in between, the row may exist, and the outcome is recorded as unknown.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,7 @@ _DEFAULT_PORT = 5432
 _SERVER_ADDRESS = "pg_catalog.host(pg_catalog.inet_server_addr())"
 _TIMELINE = "pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8)"
 SERVER_COLUMNS = f"{_SERVER_ADDRESS}, case when pg_catalog.pg_is_in_recovery() then null else {_TIMELINE} end"
-"""The server's address and, on a primary, its timeline: the first eight hex digits of the WAL file name."""
+"""PostgreSQL's address and, on a primary, its timeline: the first eight hex digits of the WAL file name."""
 
 _LOGIN_SQLSTATES = {
     "53300": r"too many (clients|connections)|connection slots are reserved",
@@ -33,18 +40,22 @@ _LOGIN_SQLSTATES = {
     "28000": r"pg_hba\.conf|^role .* (does not exist|is not permitted)",
     "3D000": r"^database .* does not exist",
 }
-"""The judge classifies errors by SQLSTATE, but libpq reports only the message of a rejected login."""
+"""Patterns of messages, by SQLSTATE. The judge needs the code, but libpq gives only the message of a rejected login."""
+_LOGIN_REJECTION = re.compile(r"(?:FATAL|ERROR):  (?P<message>.*)")
 _POOLER_SQLSTATE = "08P01"
 """PgBouncer's code for its own errors."""
+_UNDECIDED_SQLSTATES = ("08", "40003")
+"""A connection exception (class 08) or "statement completion unknown" may be reported after the commit."""
 _LIBPQ_REASONS = {
     "closed": r"server closed the connection|EOF detected|unexpected eof|has been closed|socket closed",
     "no TLS": r"does not support SSL",
     "certificate: not valid for this host": r"does not match host name",
     "certificate: not trusted": r"certificate verify failed",
 }
-_ERRNOS = {os.strerror(number): number for number in errno.errorcode}
+"""Patterns of libpq's own messages, by the short reason that is recorded."""
+_ERRNO_BY_MESSAGE = {os.strerror(number): number for number in errno.errorcode}
 
-# Read the table too: a server that has lost its disk can still return its own address.
+# Read the table too: a PostgreSQL server that has lost its disk can still return its own address.
 _READ_STATEMENT = (
     f"select {SERVER_COLUMNS} from (select pg_catalog.count(*) from (select from {TABLE} limit 1) as few) as seen"  # noqa: S608 - constants
 )
@@ -54,7 +65,7 @@ class _Session(psycopg.AsyncConnection[tuple[Any, ...]]):
     async def wait(self, gen: PQGen[RV], *_: Any, **__: Any) -> RV:
         """Abandon a statement at once on a timeout.
 
-        psycopg would cancel it on the server. That takes seconds if the server is down, and it would release a commit
+        psycopg would cancel it in PostgreSQL. That takes seconds if PostgreSQL is down, and it would release a commit
         that waits for synchronous replication, which is what a drill wants to observe.
         """
         return await waiting.wait_async(gen, self.fileno(), interval=1.0)
@@ -75,8 +86,11 @@ class SqlProbeClient:
         self.writes = writes
         self._statement = statement
         self._dsn = request.dsn
+
         parameters = connection.parse_dsn(request.dsn, "dsn").parameters  # registers the password for redaction
-        address = request.connect or ProbeAddress(parameters["host"], int(parameters.get("port", _DEFAULT_PORT)))
+        address = request.connect
+        if address is None:
+            address = ProbeAddress(host=parameters["host"], port=int(parameters.get("port", _DEFAULT_PORT)))
         self._dialer = Dialer(address, tunnels)
 
     async def open(self) -> SqlProbeConnection:
@@ -94,6 +108,7 @@ class SqlProbeClient:
                 )
             except psycopg.Error as error:
                 raise _convert_error(error) from error
+
         return SqlProbeConnection(session, self._statement, writes=self.writes)
 
 
@@ -108,23 +123,28 @@ class SqlProbeConnection:
 
     @property
     def ended(self) -> bool:
-        # libpq notices a closed connection only when it is used.
+        # libpq notices a closed connection only when it is used, so ask the kernel whether the peer has hung up.
         poller = select.poll()
         poller.register(self._session, select.POLLRDHUP)
         return bool(poller.poll(0))
 
     async def request(self, row: int | None) -> ProbeReply:
         """Run the statement in autocommit mode."""
+        # Set before the statement is sent, because a timeout can cancel this call at any await.
         self.in_doubt = self._writes
+
         try:
             cursor = await self._session.execute(self._statement(row))
-            [(server, timeline)] = await cursor.fetchall()
-            reply = ProbeReply(sanitize_reason(server or ""), None if timeline is None else int(timeline, 16))
+            [(server_address, hex_timeline)] = await cursor.fetchall()
+
+            timeline = None if hex_timeline is None else int(hex_timeline, 16)
+            reply = ProbeReply(server=sanitize_reason(server_address or ""), timeline=timeline)
         except psycopg.Error as error:
             self.in_doubt = self._writes and not _is_rolled_back(error)
             raise _convert_error(error) from error
         except (TypeError, ValueError) as error:
             raise RequestFailed("unexpected response") from error
+
         self.in_doubt = False
         return reply
 
@@ -133,28 +153,44 @@ class SqlProbeConnection:
 
 
 def _is_rolled_back(error: psycopg.Error) -> bool:
-    # A fatal error, a connection error (08) or "statement completion unknown" (40003) may follow the commit.
+    """Return whether the error proves that the statement was not committed. A fatal error may follow the commit."""
     severity = error.diag.severity_nonlocalized or error.diag.severity
-    return severity == "ERROR" and error.sqlstate is not None and not error.sqlstate.startswith(("08", "40003"))
+    if severity != "ERROR" or error.sqlstate is None:
+        return False
+
+    return not error.sqlstate.startswith(_UNDECIDED_SQLSTATES)
 
 
 def _convert_error(error: psycopg.Error) -> RequestFailed | OSError:
-    """Return the error in the form that all probes share. A server's message starts with its SQLSTATE."""
+    """Return the error in the form that all probes share.
+
+    A message of PostgreSQL or PgBouncer starts with its SQLSTATE: ``57P03 the database system is starting up``.
+    """
     if error.sqlstate:
         return RequestFailed(sanitize_reason(f"{error.sqlstate} {error.diag.message_primary}"))
+
     text = str(error)
-    if rejection := re.search(r"(?:FATAL|ERROR):  (.*)", text):
-        sqlstate = _classify(rejection[1], _LOGIN_SQLSTATES) or _POOLER_SQLSTATE
-        return RequestFailed(sanitize_reason(f"{sqlstate} {rejection[1]}"))
-    reason = text.partition("\n")[0].rpartition(": ")[2]
-    # libpq's own messages end with strerror(3).
-    if reason in _ERRNOS:
-        return OSError(_ERRNOS[reason], reason)
+    if rejection := _LOGIN_REJECTION.search(text):
+        message = rejection["message"]
+        sqlstate = _classify(message, _LOGIN_SQLSTATES) or _POOLER_SQLSTATE
+        return RequestFailed(sanitize_reason(f"{sqlstate} {message}"))
+
+    # libpq ends the first line with strerror(3), as in "connection failed: Connection refused".
+    first_line, _, _ = text.partition("\n")
+    _, _, reason = first_line.rpartition(": ")
+    if reason in _ERRNO_BY_MESSAGE:
+        return OSError(_ERRNO_BY_MESSAGE[reason], reason)
+
     return RequestFailed(_classify(text, _LIBPQ_REASONS) or sanitize_reason(reason))
 
 
 def _classify(message: str, patterns: Mapping[str, str]) -> str:
-    return next((name for name, pattern in patterns.items() if re.search(pattern, message)), "")
+    """Return the key of the first pattern that occurs in the message, or an empty string."""
+    for key, pattern in patterns.items():
+        if re.search(pattern, message):
+            return key
+
+    return ""
 
 
 def create_sql_read_client(request: SqlRequest, tunnels: TunnelAddresses) -> SqlProbeClient:
