@@ -1,4 +1,4 @@
-"""The result of ``drkit drill run`` and of its ``--plan``, and their text."""
+"""The results of ``drkit drill run`` and of its ``--plan``, and their text. A suite is a named set of scenarios."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from pydantic import computed_field
 from drkit.common.findings import Finding
 from drkit.common.text_format import format_duration, format_table, printable
 from drkit.common.values import Value
-from drkit.drill.report.verdict_text import NO_VALUE, verdict_headline
+from drkit.drill.report.verdict_text import NO_VALUE, explain_outcome
 from drkit.drill.resolved_scenario import Drill, drill_name
-from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, PASSED, Verdict
+from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES, PASSED, Verdict, format_count
 
 NIGHTLY = "nightly"
+"""The suite that never raises an alarm for a missed goal, the longest outage that a scenario itself allows."""
 CLAIMS = "claims"
-"""The suite that never alarms on a goal, and the one that always does."""
+"""The suite that always raises an alarm for a missed goal."""
+
 SKIPPED = "skipped"
 REFUSED = "refused"
 FAILED = "failed"
@@ -30,7 +32,7 @@ class SkippedScenario(Value):
     state: str = REFUSED
     """``skipped`` if it does not apply or is not allowed, ``refused`` by a safety check, or ``failed`` while it ran."""
     moved: str = ""
-    """The scenario's name, if a pod on another node is to run it."""
+    """The scenario's name if a drkit pod on another node has to run it, otherwise empty."""
 
 
 class SuiteResult(Value):
@@ -45,13 +47,22 @@ class SuiteResult(Value):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def outcome(self) -> str:
-        """The worst outcome. A night that measured something is not spoiled by a drill that proved nothing."""
+        """The worst outcome, or ``skipped`` if every scenario was skipped.
+
+        A drill that was refused, or was invalid without harming the cluster, proves nothing. Such a gap counts as
+        invalid, except in a nightly suite in which another drill has an outcome.
+        """
         outcomes = [verdict.outcome for verdict in self.verdicts if verdict.outcome != INVALID or verdict.harmed]
         states = {entry.state for entry in self.not_run}
+
         has_gaps = len(outcomes) < len(self.verdicts) or REFUSED in states
-        if FAILED in states or (has_gaps and not (self.suite == NIGHTLY and outcomes)):
+        tolerates_gaps = self.suite == NIGHTLY and bool(outcomes)
+        if FAILED in states or (has_gaps and not tolerates_gaps):
             outcomes.append(INVALID)
-        return max(outcomes, key=OUTCOMES.index, default=SKIPPED if states else INVALID)
+
+        if not outcomes:
+            return SKIPPED if self.not_run else INVALID
+        return max(outcomes, key=OUTCOMES.index)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -75,34 +86,32 @@ class SuiteResult(Value):
 
 
 def render_suite(suite: SuiteResult) -> list[str]:
-    """Return the lines that summarize a suite, starting with the overall outcome."""
-    rows = [
-        [
-            printable(verdict.name),
-            verdict.outcome,
-            format_duration(verdict.ended),
-            verdict_headline(verdict).partition(": ")[2],
-        ]
-        for verdict in suite.verdicts
-    ]
-    rows += [
-        [printable(skipped.scenario), skipped.state, NO_VALUE, printable(skipped.reason)] for skipped in suite.not_run
-    ]
-    return [_suite_headline(suite), "", *format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
+    """Return the overall outcome and a table with a row for each scenario, as lines that are safe to print."""
+    rows = []
+    for verdict in suite.verdicts:
+        duration = format_duration(verdict.ended)
+        rows.append([printable(verdict.name), verdict.outcome, duration, explain_outcome(verdict)])
+
+    for skipped in suite.not_run:
+        rows.append([printable(skipped.scenario), skipped.state, NO_VALUE, printable(skipped.reason)])
+
+    table = format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)
+    return [_suite_headline(suite), "", *table]
 
 
 def _suite_headline(suite: SuiteResult) -> str:
-    counts = [
-        (outcome, sum(verdict.outcome == outcome for verdict in suite.verdicts)) for outcome in reversed(OUTCOMES)
-    ]
-    tallies = [
-        f"{count} {outcome}"
-        for outcome, count in [*counts, *Counter(entry.state for entry in suite.not_run).items()]
-        if count
-    ]
-    drills = len(suite.verdicts) + len(suite.not_run)
-    size = f"{drills} {'drill' if drills == 1 else 'drills'}"
-    return printable(f"{suite.outcome}: suite {suite.suite}, {size}{': ' if tallies else ''}{', '.join(tallies)}")
+    """Return a line such as ``exceeded: suite nightly, 4 drills: 1 exceeded, 2 passed, 1 skipped``."""
+    outcomes = Counter(verdict.outcome for verdict in suite.verdicts)
+    states = Counter(entry.state for entry in suite.not_run)
+    tallies = [f"{outcomes[outcome]} {outcome}" for outcome in reversed(OUTCOMES) if outcome in outcomes]
+    tallies += [f"{count} {state}" for state, count in states.items()]
+
+    drills = format_count(len(suite.verdicts) + len(suite.not_run), "drill")
+    headline = f"{suite.outcome}: suite {suite.suite}, {drills}"
+    if tallies:
+        headline += f": {', '.join(tallies)}"
+
+    return printable(headline)
 
 
 class DrillPreview(Value):
@@ -112,8 +121,9 @@ class DrillPreview(Value):
     obstacles: tuple[str, ...]
     """For each injection, why it is impossible; empty if it is possible."""
     refusals: tuple[Finding, ...]
+    """The findings of the safety checks."""
     refused_by: tuple[str, ...]
-    """The codes of the refusals that are neither warnings nor forced."""
+    """The codes of the refusals that stop the drill: those that are neither warnings nor forced by the user."""
 
 
 class SuitePreview(Value):
@@ -127,55 +137,70 @@ class SuitePreview(Value):
         """Why the suite is not ready; empty if it is."""
         if not self.plans:
             return "no scenario can be run"
+
         refused = ", ".join(plan.drill.scenario for plan in self.plans if plan.refused_by)
         return f"{refused} would be refused" if refused else ""
 
 
 def render_preview(preview: SuitePreview) -> str:
-    """Return the plans as text. A problem is stated both first and last."""
-    problem = [f"NOT READY: {preview.problem}"] if preview.problem else []
-    reasons = [f"{entry.scenario}: cannot be run: {entry.reason}" for entry in preview.not_run]
-    sections = filter(None, (problem, *map(_plan_lines, preview.plans), reasons, problem))
-    return "\n\n".join("\n".join(map(printable, section)) for section in sections)
+    """Return the plans as text that is safe to print. A problem is stated both first and last."""
+    sections = [_plan_lines(plan) for plan in preview.plans]
+    if preview.not_run:
+        sections.append([f"{entry.scenario}: cannot be run: {entry.reason}" for entry in preview.not_run])
+
+    if preview.problem:
+        warning = [f"NOT READY: {preview.problem}"]
+        sections = [warning, *sections, warning]
+
+    paragraphs = ["\n".join(map(printable, lines)) for lines in sections]
+    return "\n\n".join(paragraphs)
 
 
 def _plan_lines(plan: DrillPreview) -> list[str]:
     drill = plan.drill
-    faults = [
-        [
-            fault.fault,
-            fault.target,
-            f"+{format_duration(fault.after)}",
-            format_duration(fault.duration),
-            obstacle or "ready",
-        ]
-        for fault, obstacle in zip(drill.injections, plan.obstacles, strict=True)
-    ]
-    probes = [
-        [
-            probe.name,
-            probe.where,
-            format_duration(probe.every),
-            "not judged" if probe.window is None else format_duration(probe.window),
-        ]
-        for probe in drill.probes
-    ]
     steady = format_duration(drill.steady_seconds)
     settle = format_duration(drill.settle_seconds)
+    expected_events = ", ".join(drill.expect) or "nothing"
+    invariants = ", ".join(drill.invariants) or "none"
+
     return [
         f"{drill_name(drill.scenario, drill.database)}: {drill.title}",
         f"steady state for {steady} first; up to {settle} to recover",
         "",
-        *format_table(["FAULT", "TARGET", "AFTER", "DURATION", "STATUS"], faults),
+        *_fault_table(plan),
         "",
-        *format_table(["PROBE", "ENDPOINT", "EVERY", "WINDOW"], probes),
+        *_probe_table(drill),
         "",
-        f"must happen: {', '.join(drill.expect) or 'nothing'}; invariants: {', '.join(drill.invariants) or 'none'}",
-        *(f"{_refusal_label(plan, refusal)}, {refusal.code}: {refusal.message}" for refusal in plan.refusals),
+        f"must happen: {expected_events}; invariants: {invariants}",
+        *(_refusal_line(plan, refusal) for refusal in plan.refusals),
     ]
 
 
-def _refusal_label(plan: DrillPreview, refusal: Finding) -> str:
+def _fault_table(plan: DrillPreview) -> list[str]:
+    rows = []
+    for injection, obstacle in zip(plan.drill.injections, plan.obstacles, strict=True):
+        after = f"+{format_duration(injection.after)}"
+        duration = format_duration(injection.duration)
+        rows.append([injection.fault, injection.target, after, duration, obstacle or "ready"])
+
+    return format_table(["FAULT", "TARGET", "AFTER", "DURATION", "STATUS"], rows)
+
+
+def _probe_table(drill: Drill) -> list[str]:
+    rows = []
+    for probe in drill.probes:
+        window = "not judged" if probe.window is None else format_duration(probe.window)
+        rows.append([probe.name, probe.where, format_duration(probe.every), window])
+
+    return format_table(["PROBE", "ENDPOINT", "EVERY", "WINDOW"], rows)
+
+
+def _refusal_line(plan: DrillPreview, refusal: Finding) -> str:
     if not refusal.is_failure:
-        return "note"
-    return "refused" if refusal.code in plan.refused_by else "forced"
+        label = "note"
+    elif refusal.code in plan.refused_by:
+        label = "refused"
+    else:
+        label = "forced"
+
+    return f"{label}, {refusal.code}: {refusal.message}"

@@ -10,23 +10,47 @@ from drkit.drill.record import RecordEntry
 from drkit.drill.report import timeline_rows, verdict_text
 from drkit.drill.report.timeline import ChartSpan, DrillTimeline
 from drkit.drill.report.timeline_rows import LEFT, RIGHT
-from drkit.drill.verdict import PARTS, Verdict
+from drkit.drill.verdict import PARTS, Outage, ProbeSeries, Verdict
+
+_AXIS_HEADROOM = 1.02
+"""The axis of the breakdown chart is this much longer than the longest outage."""
 
 
 def render_verdict_page(verdict: Verdict, entries: Sequence[RecordEntry], frame: PageFrame | None = None) -> str:
-    """Return the page. The record's ``entries`` supply the data for the timeline."""
-    longest = ((series, verdict_text.longest_outage(series)) for series in verdict.series)
-    breakdowns = [(series, outage) for series, outage in longest if outage and outage.parts]
-    scale = max((series.longest for series, _ in breakdowns), default=0.0) * 1.02
-    causes = {part.name for _, outage in breakdowns for part in outage.parts}
+    """Return the HTML page of a drill, with its timeline and the breakdown of each probe's longest outage.
+
+    Args:
+        entries: the drill's record. If it is empty, the timeline shows neither requests nor cluster events.
+        frame: what surrounds the page in the web console; None for a standalone file.
+    """
+    breakdowns = _outages_to_break_down(verdict)
+    longest = max((series.longest for series, _ in breakdowns), default=0.0)
+    breakdown_axis = TimeAxis([ChartSpan(start=0.0, seconds=longest * _AXIS_HEADROOM)], LEFT, RIGHT)
+
+    # The CSS class is numbered among all possible parts, so a cause has the same color on every page.
+    shown_parts = {part.name for _, outage in breakdowns for part in outage.parts}
+    part_classes = {name: f"part-{number}" for number, name in enumerate(PARTS) if name in shown_parts}
+
     return render_page(
         "verdict.html",
         frame,
         verdict=verdict,
         timeline=DrillTimeline(verdict, entries),
         breakdowns=breakdowns,
-        breakdown_axis=TimeAxis([ChartSpan(0.0, scale)], LEFT, RIGHT),
-        part_classes={name: f"part-{number}" for number, name in enumerate(PARTS) if name in causes},
+        breakdown_axis=breakdown_axis,
+        part_classes=part_classes,
+        # The templates use the functions and constants of these two modules.
         text=verdict_text,
         layout=timeline_rows,
     )
+
+
+def _outages_to_break_down(verdict: Verdict) -> list[tuple[ProbeSeries, Outage]]:
+    """Return each series with its longest outage, if the judge divided that into parts."""
+    breakdowns = []
+    for series in verdict.series:
+        outage = verdict_text.longest_outage(series)
+        if outage is not None and outage.parts:
+            breakdowns.append((series, outage))
+
+    return breakdowns

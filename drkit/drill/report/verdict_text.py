@@ -1,9 +1,16 @@
-"""A verdict as text: the terminal reports of a drill, and the wording that all reports share."""
+"""A verdict as text: the terminal reports of a drill, and the wording that all reports share.
+
+The short and the full report come first. Then follow the headline, the list of requirements, and the formats of single
+values, which the HTML templates use too.
+
+A *series* is a probe's requests over new connections, or those over its long-lived session. Its *window* is the longest
+outage that is allowed. A *ledger* compares a probe's writes with the rows that were found afterwards.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
 from drkit.common.text_format import first_lines, format_table, printable
@@ -28,90 +35,128 @@ from drkit.drill.verdict import (
     ProbeSeries,
     Verdict,
     WriteSummary,
+    format_count,
 )
 
+NO_VALUE = "–"
+
 _INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit runbook drill-refused-or-invalid"
+_BASELINE_NEXT_STEP = "next: record a baseline, so that a longer outage raises an alarm: drkit drill baseline"
+
 _PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
+_BREAKDOWN_HEADINGS = ("PROBE", "PART", "START", "TOOK", "EVIDENCE")
 
-
-NO_VALUE = "–"
 _TWO_DIGIT_ERROR_LIMIT = 0.095
+"""A measurement with a smaller error, in seconds, is shown with two decimals."""
 _MAX_LISTED_RANGES = 5
 
 
 def render_verdict_summary(verdict: Verdict) -> list[str]:
-    """Return a title with the outcome, the three lines of ``impact_lines``, and the next step if there is one."""
-    is_explained = verdict.outcome == EXCEEDED and any(
-        series.kind in {HTTP, SQL_WRITE} and (series.beyond or 0.0) > 0 for series in verdict.series
-    )
+    """Return the short report, safe to print: the outcome, ``impact_lines``, and the next step if there is one."""
     title = f"{verdict.outcome}: {verdict.name}"
-    if verdict.outcome != PASSED and (verdict.harmed or not is_explained):
-        title += f": {'; '.join(first_lines(_reasons_by_urgency(verdict), 1))}"
+    if _title_needs_reason(verdict):
+        reasons = first_lines(_reasons_by_urgency(verdict), 1)
+        title += f": {'; '.join(reasons)}"
+
     lines = [title, *impact_lines(verdict)]
     if verdict.outcome == INVALID:
         lines.append(_INVALID_NEXT_STEP)
-    elif verdict.outcome == PASSED and any(series.needs_baseline for series in verdict.series):
-        lines.append("next: record a baseline, so that a longer outage raises an alarm: drkit drill baseline")
+    elif verdict.outcome == PASSED and _needs_baseline(verdict):
+        lines.append(_BASELINE_NEXT_STEP)
+
     return [printable(line) for line in lines]
 
 
+def _title_needs_reason(verdict: Verdict) -> bool:
+    """Return whether the drill failed in a way that the lines about pages and writes do not explain."""
+    if verdict.outcome == PASSED:
+        return False
+    if verdict.harmed or verdict.outcome != EXCEEDED:
+        return True
+
+    pages_and_writes = [series for series in verdict.series if series.kind in {HTTP, SQL_WRITE}]
+    return not any(exceeds_window(series) for series in pages_and_writes)
+
+
 def _reasons_by_urgency(verdict: Verdict) -> list[str]:
-    """Put outages last, because the three lines show them."""
-    outages = tuple(f"{series_label(series)} was down" for series in verdict.series)
-    return sorted(verdict.reasons, key=lambda reason: reason.startswith(outages))
+    """Return the reasons with those about outages last, because ``impact_lines`` shows outages."""
+    # A verdict stores its reasons only as text. The judge's check_window writes these.
+    outage_prefixes = tuple(f"{series_label(series)} was down" for series in verdict.series)
+    return sorted(verdict.reasons, key=lambda reason: reason.startswith(outage_prefixes))
+
+
+def _needs_baseline(verdict: Verdict) -> bool:
+    return any(series.needs_baseline for series in verdict.series)
 
 
 def impact_lines(verdict: Verdict) -> list[str]:
-    """Return what users noticed: pages, writes, and the largest part of the outage with its setting."""
+    """Return three lines about what users noticed, or none if no fault was sent.
+
+    The cause is the largest part of the outage, with the setting behind it. Control characters in names from the
+    cluster are not replaced. For example::
+
+        pages:  down for 14.2 s (allowed 15 s)
+        writes: no outage (allowed 30 s); none of 1500 acknowledged writes lost
+        cause:  detection, 12.0 s; setting: node-monitor-grace-period
+    """
     if all(fault.sent is None for fault in verdict.faults):
         return []
+
+    pages = _describe_worst_of_kind(verdict, HTTP)
+    writes = _describe_worst_of_kind(verdict, SQL_WRITE)
     return [
-        f"pages:  {_describe_kind(verdict, HTTP)}",
-        f"writes: {'; '.join([_describe_kind(verdict, SQL_WRITE), *_summarize_writes(verdict.ledgers)])}",
+        f"pages:  {pages}",
+        f"writes: {_with_lost_writes(writes, verdict.ledgers)}",
         f"cause:  {verdict.cause or 'no outage'}",
     ]
 
 
-def _describe_kind(verdict: Verdict, kind: str) -> str:
-    candidates = [series for series in verdict.series if series.kind == kind]
+def _describe_worst_of_kind(verdict: Verdict, probe_kind: str) -> str:
+    """Describe the series that exceeded its window most, or else the one with the longest outage."""
+    candidates = [series for series in verdict.series if series.kind == probe_kind]
     if not candidates:
         return "not probed"
-    worst = max(candidates, key=lambda series: (max(series.beyond or 0.0, 0.0), series.longest))
-    text = "no outage"
-    if outage := longest_outage(worst):
+
+    worst = max(candidates, key=lambda series: (_excess_seconds(series), series.longest))
+    outage = longest_outage(worst)
+    if outage is None:
+        text = "no outage"
+    else:
         text = f"down for {outage.seconds:.1f} s{_ongoing_suffix(outage)}"
-        if len({series.probe for series in candidates}) > 1:
+        has_several_probes = any(series.probe != worst.probe for series in candidates)
+        if has_several_probes:
             text = f"{worst.probe.removeprefix('page/')} {text}"
-    limits = [] if worst.window is None else [f"allowed {format_window(worst.window)}"]
-    if worst.goal not in {None, worst.window}:
+
+    limits = []
+    if worst.window is not None:
+        limits.append(f"allowed {format_window(worst.window)}")
+    if worst.goal is not None and worst.goal != worst.window:
         limits.append(f"goal {format_window(worst.goal)}")
+
     return f"{text} ({', '.join(limits)})" if limits else text
 
 
 def render_verdict(verdict: Verdict) -> list[str]:
-    """Return the lines that summarize a drill, starting with the verdict."""
-    lines = [
-        verdict_headline(verdict),
-        *(f"  because {printable(reason)}" for reason in _more_reasons(verdict)),
-    ]
-    lines += [printable(f"drill {verdict.run} on {verdict.cluster}: {verdict.title}"), ""]
-    lines += format_table(_PROBE_HEADINGS, [probe_row(series) for series in verdict.series])
-    for section in (
+    """Return the full report of a drill, as lines that are safe to print. The first is ``verdict_headline``."""
+    lines = [verdict_headline(verdict)]
+    if len(verdict.reasons) > 1:  # the headline covers a single reason
+        lines += [f"  because {printable(reason)}" for reason in verdict.reasons]
+    lines.append(printable(f"drill {verdict.run} on {verdict.cluster}: {verdict.title}"))
+
+    sections = [
+        format_table(_PROBE_HEADINGS, [probe_row(series) for series in verdict.series]),
         _fault_lines(verdict),
         _recovery_lines(verdict),
         _breakdown_lines(verdict),
-        _ledger_lines(verdict.ledgers),
-        _note_lines(verdict.notes),
-    ):
-        section_lines = list(section)
-        lines += ["", *section_lines] if section_lines else []
+        [printable(f"writes of {_ledger_line(ledger)}") for ledger in verdict.ledgers],
+        [printable(f"note: {note}") for note in verdict.notes],
+    ]
+    for section in sections:
+        if section:
+            lines += ["", *section]
+
     return lines
-
-
-def _more_reasons(verdict: Verdict) -> Sequence[str]:
-    """Return the reasons, unless the headline already covers them."""
-    return verdict.reasons if len(verdict.reasons) > 1 else ()
 
 
 def probe_row(series: ProbeSeries) -> list[str]:
@@ -127,205 +172,103 @@ def probe_row(series: ProbeSeries) -> list[str]:
     ]
 
 
-def _fault_lines(verdict: Verdict) -> Iterator[str]:
+def _fault_lines(verdict: Verdict) -> list[str]:
     if not verdict.faults:
-        return
-    origin = time_origin(verdict.faults)
-    rows = [
-        [printable(fault.fault), printable(fault.target)]
-        + [format_offset(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)]
-        for fault in verdict.faults
-    ]
-    yield from format_table(_FAULT_HEADINGS, rows)
-    yield from (f"{printable(fault.fault)}: {printable(fault.message)}" for fault in verdict.faults if fault.message)
+        return []
 
-
-def _recovery_lines(verdict: Verdict) -> Iterator[str]:
-    yield from (printable(describe_recovery(recovery)) for recovery in verdict.recoveries)
-    for requirement in list_requirements(verdict):
-        if requirement.seconds is None and not requirement.met:
-            yield printable(f"not met: {requirement.name}: {requirement.evidence}")
-
-
-def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
     origin = time_origin(verdict.faults)
     rows = []
+    for fault in verdict.faults:
+        times = (fault.sent, fault.acknowledged, fault.observed, fault.reverted)
+        offsets = [format_offset(at, origin) for at in times]
+        rows.append([printable(fault.fault), printable(fault.target), *offsets])
+
+    messages = [printable(f"{fault.fault}: {fault.message}") for fault in verdict.faults if fault.message]
+    return [*format_table(_FAULT_HEADINGS, rows), *messages]
+
+
+def _recovery_lines(verdict: Verdict) -> list[str]:
+    lines = [describe_recovery(recovery) for recovery in verdict.recoveries]
+
+    for requirement in list_requirements(verdict):
+        is_window = requirement.seconds is not None  # windows have their own table
+        if not is_window and not requirement.met:
+            lines.append(f"not met: {requirement.name}: {requirement.evidence}")
+
+    return [printable(line) for line in lines]
+
+
+def _breakdown_lines(verdict: Verdict) -> list[str]:
+    origin = time_origin(verdict.faults)
+
+    rows = []
     for series in verdict.series:
-        if outage := longest_outage(series):
-            for part in outage.parts:
-                started = format_offset(part.started, origin)
-                cells = (series_label(series), part.name, started, f"{part.seconds:.1f} s", part.evidence)
-                rows.append([printable(cell) for cell in cells])
-    if rows:
-        yield "breakdown of the longest outages:"
-        yield from format_table(("PROBE", "PART", "START", "TOOK", "EVIDENCE"), rows)
+        outage = longest_outage(series)
+        if outage is None:
+            continue
+
+        for part in outage.parts:
+            started = format_offset(part.started, origin)
+            cells = (series_label(series), part.name, started, f"{part.seconds:.1f} s", part.evidence)
+            rows.append([printable(cell) for cell in cells])
+
+    if not rows:
+        return []
+    return ["breakdown of the longest outages:", *format_table(_BREAKDOWN_HEADINGS, rows)]
 
 
-def _ledger_lines(ledgers: Sequence[WriteSummary]) -> Iterator[str]:
-    for ledger in ledgers:
-        yield f"writes of {printable(ledger.probe)}: {printable('; '.join(describe_ledger(ledger)))}"
-
-
-def _note_lines(notes: Sequence[str]) -> Iterator[str]:
-    yield from (f"note: {printable(note)}" for note in notes)
-
-
-def format_measurement(seconds: float, error: float) -> str:
-    """Format a duration with its measurement error: ``14.2 ± 0.2 s``."""
-    digits = 1 if error >= _TWO_DIGIT_ERROR_LIMIT or not error else 2
-    return f"{seconds:.{digits}f} ± {error:.{digits}f} s"
-
-
-def format_outage(outage: Outage | None) -> str:
-    """Format the duration of an outage, or return ``no outage``."""
-    if outage is None:
-        return "no outage"
-    return f"{format_measurement(outage.seconds, outage.error)}{_ongoing_suffix(outage)}"
-
-
-def format_outage_with_window(series: ProbeSeries, outage: Outage) -> str:
-    """Format an outage with its window: ``14.2 ± 0.2 s of 15 s``."""
-    allowed = "" if series.window is None else f" of {format_window(series.window)}"
-    return f"{format_measurement(outage.seconds, outage.error)}{allowed}{_ongoing_suffix(outage)}"
-
-
-def _ongoing_suffix(outage: Outage) -> str:
-    return "" if outage.first_success is not None else ", ongoing"
-
-
-def longest_outage(series: ProbeSeries) -> Outage | None:
-    """Return the longest outage of a series. The earliest wins a tie."""
-    return max(series.outages, key=lambda outage: outage.seconds, default=None)
-
-
-def format_window(seconds: float | None) -> str:
-    """Format a window: ``15 s``, ``2.5 s``."""
-    return NO_VALUE if seconds is None else f"{seconds:g} s"
-
-
-def format_margin(series: ProbeSeries) -> str:
-    """Describe by how much a series met or exceeded its window."""
-    if series.beyond is None:
-        return "not judged"
-    if series.beyond > 0 and series.window is not None and series.longest <= series.window:
-        return "ongoing at the end"
-    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"{abs(series.beyond):.1f} s to spare"
-
-
-def format_latency(series: ProbeSeries, seconds: float) -> str:
-    """Format a latency of the series' successful requests: ``31 ms``, ``1.2 s``."""
-    if series.sent <= series.failed + series.unknown or math.isnan(seconds):
-        return NO_VALUE
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
-
-
-def format_failures(series: ProbeSeries) -> str:
-    """Format the failure count, such as ``71 of 1500``, with any unknown and skipped requests."""
-    extras = [f"{series.unknown} unknown"] if series.unknown else []
-    extras += [f"{series.skipped} skipped"] if series.skipped else []
-    return ", ".join([f"{series.failed} of {series.sent}", *extras])
-
-
-def series_label(series: ProbeSeries) -> str:
-    """Return the probe's name, marked if the series used the long-lived session."""
-    return series_name(series.probe, session=series.session)
-
-
-def time_origin(faults: Iterable[FaultTimes]) -> float:
-    """Return the record time that reports show as 0: when the first fault was sent."""
-    return min((fault.sent for fault in faults if fault.sent is not None), default=0.0)
-
-
-def format_offset(at: float | None, origin: float) -> str:
-    """Format a time relative to ``origin``: ``+14.2 s``, ``−30.0 s``."""
-    if at is None:
-        return NO_VALUE
-    seconds = round(at - origin, 1)
-    return f"{'−' if seconds < 0 else '+'}{abs(seconds):.1f} s"
-
-
-def describe_recovery(recovery: Milestone) -> str:
-    """Describe a recovery event: ``main-db-2 promoted 17.9 s after the fault``."""
-    return f"{recovery.subject} {recovery.kind} {recovery.after:.1f} s after the fault"
-
-
-def describe_details(event: ClusterEvent) -> str:
-    """Describe an event's details: ``from main-db-1, to main-db-2``."""
-    return ", ".join(f"{key} {value}" for key, value in event.details.items())
-
-
-def format_rows(numbers: Sequence[int]) -> str:
-    """Format the first few ranges of row numbers: ``12, 40–44 and 3 more``."""
-    ranges: list[list[int]] = []
-    for number in sorted(numbers):
-        if ranges and number == ranges[-1][1] + 1:
-            ranges[-1][1] = number
-        else:
-            ranges.append([number, number])
-    labels = [str(first) if first == last else f"{first}–{last}" for first, last in ranges[:_MAX_LISTED_RANGES]]
-    remaining = sum(last - first + 1 for first, last in ranges[_MAX_LISTED_RANGES:])
-    return ", ".join(labels) + (f" and {remaining} more" if remaining else "")
-
-
-def describe_ledger(ledger: WriteSummary) -> list[str]:
-    """Describe the results of a probe's writes as a list of clauses."""
-    committed = f" ({ledger.unknown_committed} of them committed)" if ledger.unknown else ""
-    clauses = [f"{ledger.acknowledged} acknowledged, {ledger.failed} failed, {ledger.unknown} unknown{committed}"]
-    lost = "none known to be lost" if ledger.unchecked else "none lost"
-    clauses.append(f"{len(ledger.lost)} lost: rows {format_rows(ledger.lost)}" if ledger.lost else lost)
-    clauses += [f"{instance} is missing {count}" for instance, count in ledger.missing if count]
-    if ledger.duplicated:
-        clauses.append(f"{len(ledger.duplicated)} duplicated: rows {format_rows(ledger.duplicated)}")
-    if ledger.unexpected:
-        clauses.append(f"{ledger.unexpected} unexpected")
-    if ledger.two_primaries:
-        clauses.append(ledger.two_primaries)
-    return [*clauses, *(f"{instance} could not be queried" for instance in ledger.unchecked)]
+def _ledger_line(ledger: WriteSummary) -> str:
+    return f"{ledger.probe}: {'; '.join(describe_ledger(ledger))}"
 
 
 def verdict_headline(verdict: Verdict) -> str:
-    """Summarize a verdict in one line. Text from the cluster is made safe to print."""
-    return printable(f"{verdict.outcome}: {_SUMMARIZERS[verdict.outcome](verdict)}")
+    """Summarize a verdict in one line that is safe to print: ``passed: every window met, no outage``."""
+    return f"{verdict.outcome}: {explain_outcome(verdict)}"
+
+
+def explain_outcome(verdict: Verdict) -> str:
+    """Return the headline without the outcome itself: ``every window met, no outage``."""
+    summarize = _SUMMARIZERS[verdict.outcome]
+    return printable(summarize(verdict))
 
 
 def _summarize_passed(verdict: Verdict) -> str:
     judged = [series for series in verdict.series if series.beyond is not None]
     if not judged:
-        return "no baseline yet" if any(series.needs_baseline for series in verdict.series) else "no probe has a window"
+        return "no baseline yet" if _needs_baseline(verdict) else "no probe has a window"
+
     closest = max(judged, key=lambda series: series.beyond or 0.0)
-    summary = "no outage"
-    if outage := longest_outage(closest):
-        summary = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
-    return "; ".join((f"every window met, {summary}", *_summarize_writes(verdict.ledgers)))
+    outage = longest_outage(closest)
+    if outage is None:
+        detail = "no outage"
+    else:
+        detail = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
 
-
-def _summarize_writes(ledgers: Sequence[WriteSummary]) -> list[str]:
-    if not ledgers or any(ledger.unchecked for ledger in ledgers):
-        return []
-    lost = sum(len(ledger.lost) for ledger in ledgers)
-    return [f"{lost or 'none'} of {sum(ledger.acknowledged for ledger in ledgers)} acknowledged writes lost"]
+    return _with_lost_writes(f"every window met, {detail}", verdict.ledgers)
 
 
 def _summarize_exceeded(verdict: Verdict) -> str:
-    worst = sorted(
-        (series for series in verdict.series if (series.beyond or 0.0) > 0), key=lambda series: -(series.beyond or 0.0)
-    )
-    if not worst:
+    exceeding = [series for series in verdict.series if exceeds_window(series)]
+    if not exceeding:
         return _summarize_reasons(verdict)
-    first = worst[0]
-    summary = f"{series_label(first)} was down for {format_outage(longest_outage(first))}"
-    if first.window is not None and first.longest > first.window:
-        summary += f", {first.beyond:.1f} s more than its window of {format_window(first.window)}"
-    return "; ".join((summary, *_summarize_writes(verdict.ledgers)))
+
+    worst = max(exceeding, key=_excess_seconds)
+    summary = f"{series_label(worst)} was down for {format_outage(longest_outage(worst))}"
+
+    # An outage that never ended counts as exceeded even if it was shorter than the window.
+    if worst.window is not None and worst.longest > worst.window:
+        summary += f", {worst.beyond:.1f} s more than its window of {format_window(worst.window)}"
+
+    return _with_lost_writes(summary, verdict.ledgers)
 
 
 def _summarize_lost(verdict: Verdict) -> str:
-    clauses = [
-        f"{len(ledger.lost)} of {ledger.acknowledged} acknowledged writes of {ledger.probe}"
-        f" (rows {format_rows(ledger.lost)})"
-        for ledger in verdict.ledgers
-        if ledger.lost
-    ]
+    clauses = []
+    for ledger in verdict.ledgers:
+        if ledger.lost:
+            share = f"{len(ledger.lost)} of {ledger.acknowledged}"
+            clauses.append(f"{share} acknowledged writes of {ledger.probe} (rows {format_rows(ledger.lost)})")
+
     return "; ".join(clauses) or _summarize_reasons(verdict)
 
 
@@ -333,9 +276,13 @@ def _summarize_reasons(verdict: Verdict) -> str:
     """Return the worst reason and the number of others."""
     if not verdict.reasons:
         return "no reason was given"
-    more = len(verdict.reasons) - 1
-    others = f", and {more} more reason{'s' * (more > 1)}" if more else ""
-    return f"{verdict.reasons[0].rstrip('.')}{others}"
+
+    worst, *others = verdict.reasons
+    summary = worst.rstrip(".")
+    if others:
+        summary += f", and {format_count(len(others), 'more reason')}"
+
+    return summary
 
 
 _SUMMARIZERS = {
@@ -346,12 +293,22 @@ _SUMMARIZERS = {
 }
 
 
+def _with_lost_writes(text: str, ledgers: Sequence[WriteSummary]) -> str:
+    """Append how many writes were lost, provided that there were write probes and every instance was checked."""
+    if not ledgers or any(ledger.unchecked for ledger in ledgers):
+        return text
+
+    lost = sum(len(ledger.lost) for ledger in ledgers)
+    acknowledged = sum(ledger.acknowledged for ledger in ledgers)
+    return f"{text}; {lost or 'none'} of {acknowledged} acknowledged writes lost"
+
+
 @dataclass(frozen=True)
 class DrillRequirement:
     """A window, expected event or invariant of a drill, and whether it was met.
 
     Attributes:
-        seconds: for a window, the probe's longest outage.
+        seconds: for a window, the probe's longest outage. None for all other requirements.
     """
 
     name: str
@@ -364,56 +321,69 @@ class DrillRequirement:
 def list_requirements(verdict: Verdict) -> list[DrillRequirement]:
     """Return all requirements of a drill, starting with the windows in probe order."""
     windows = [_window_requirement(series) for series in verdict.series if series.window is not None]
-    return [
-        *windows,
-        *(_event_requirement(name, verdict) for name in verdict.expect),
-        *(_INVARIANTS[name](verdict) for name in verdict.invariants),
-    ]
+    events = [_event_requirement(kind, verdict) for kind in verdict.expect]
+    invariants = [_INVARIANTS[name](verdict) for name in verdict.invariants]
+    return [*windows, *events, *invariants]
 
 
 def _window_requirement(series: ProbeSeries) -> DrillRequirement:
-    name = f"{series_label(series)} within {format_window(series.window)}"
-    evidence = f"{format_outage(longest_outage(series))}, {format_margin(series)}"
-    return DrillRequirement(name, met=(series.beyond or 0.0) <= 0, evidence=evidence, seconds=series.longest)
+    return DrillRequirement(
+        name=f"{series_label(series)} within {format_window(series.window)}",
+        met=not exceeds_window(series),
+        evidence=f"{format_outage(longest_outage(series))}, {format_margin(series)}",
+        seconds=series.longest,
+    )
 
 
 def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
     observed = [describe_recovery(recovery) for recovery in verdict.recoveries if recovery.kind == kind]
-    return DrillRequirement(kind, met=bool(observed), evidence="; ".join(observed) or "not observed")
+    if not observed:
+        return DrillRequirement(kind, met=False, evidence="not observed")
+
+    return DrillRequirement(kind, met=True, evidence="; ".join(observed))
 
 
 def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
-    evidence = "; ".join(f"{ledger.probe}: {'; '.join(describe_ledger(ledger))}" for ledger in verdict.ledgers)
-    intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
-    return DrillRequirement(
-        NOTHING_LOST, met=intact and bool(verdict.ledgers), evidence=evidence or "nothing was written"
-    )
+    if not verdict.ledgers:
+        return DrillRequirement(NOTHING_LOST, met=False, evidence="nothing was written")
+
+    is_intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
+    evidence = "; ".join(_ledger_line(ledger) for ledger in verdict.ledgers)
+    return DrillRequirement(NOTHING_LOST, met=is_intact, evidence=evidence)
 
 
 def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
     conflicts = [ledger.two_primaries for ledger in verdict.ledgers if ledger.two_primaries]
-    checked = verdict.ledgers and all(ledger.servers_known for ledger in verdict.ledgers)
-    if not conflicts and not checked:
+    if conflicts:
+        return DrillRequirement(ONE_PRIMARY, met=False, evidence="; ".join(conflicts))
+
+    was_checked = bool(verdict.ledgers) and all(ledger.servers_known for ledger in verdict.ledgers)
+    if not was_checked:
         return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its server")
-    return DrillRequirement(
-        ONE_PRIMARY, met=not conflicts, evidence="; ".join(conflicts) or "no two servers acknowledged writes at once"
-    )
+
+    return DrillRequirement(ONE_PRIMARY, met=True, evidence="no two servers acknowledged writes at once")
 
 
 def _patches_requirement(verdict: Verdict) -> DrillRequirement:
     status = verdict.patches
-    if status is None or status.error:
-        return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.error if status else "") or "not recorded")
-    return DrillRequirement(
-        PATCHES_KEPT,
-        met=not status.lost,
-        evidence=status.lost or f"{status.before} of {status.declared} present before and after",
-    )
+    if status is None:
+        return DrillRequirement(PATCHES_KEPT, met=False, evidence="not recorded")
+
+    problem = status.error or status.lost
+    if problem:
+        return DrillRequirement(PATCHES_KEPT, met=False, evidence=problem)
+
+    evidence = f"{status.before} of {status.declared} present before and after"
+    return DrillRequirement(PATCHES_KEPT, met=True, evidence=evidence)
 
 
 def _no_failover_requirement(verdict: Verdict) -> DrillRequirement:
+    # A verdict stores its reasons only as text. The judge's check_no_failover writes these.
     reactions = [reason for reason in verdict.reasons if reason.startswith(NO_FAILOVER)]
-    return DrillRequirement(NO_FAILOVER, met=not reactions, evidence="; ".join(reactions) or "none was observed")
+    if reactions:
+        return DrillRequirement(NO_FAILOVER, met=False, evidence="; ".join(reactions))
+
+    return DrillRequirement(NO_FAILOVER, met=True, evidence="none was observed")
 
 
 _INVARIANTS = {
@@ -422,3 +392,166 @@ _INVARIANTS = {
     ONE_PRIMARY: _single_primary_requirement,
     PATCHES_KEPT: _patches_requirement,
 }
+
+
+def series_label(series: ProbeSeries) -> str:
+    """Return the probe's name, followed by ``(session)`` if the series used the long-lived session."""
+    return series_name(series.probe, session=series.session)
+
+
+def longest_outage(series: ProbeSeries) -> Outage | None:
+    """Return the longest outage of a series, or None if it had none. The earliest wins a tie."""
+    return max(series.outages, key=lambda outage: outage.seconds, default=None)
+
+
+def exceeds_window(series: ProbeSeries) -> bool:
+    """Return whether an outage was too long or never ended. False for a series that is not judged."""
+    return _excess_seconds(series) > 0
+
+
+def _excess_seconds(series: ProbeSeries) -> float:
+    return max(series.beyond or 0.0, 0.0)
+
+
+def format_measurement(seconds: float, error: float) -> str:
+    """Format a duration with its measurement error: ``14.2 ± 0.2 s``, ``1.25 ± 0.05 s``."""
+    if error and error < _TWO_DIGIT_ERROR_LIMIT:
+        return f"{seconds:.2f} ± {error:.2f} s"
+    return f"{seconds:.1f} ± {error:.1f} s"
+
+
+def format_outage(outage: Outage | None) -> str:
+    """Format the duration of an outage, or return ``no outage``."""
+    if outage is None:
+        return "no outage"
+    return format_measurement(outage.seconds, outage.error) + _ongoing_suffix(outage)
+
+
+def format_outage_with_window(series: ProbeSeries, outage: Outage) -> str:
+    """Format an outage with its window: ``14.2 ± 0.2 s of 15 s``."""
+    text = format_measurement(outage.seconds, outage.error)
+    if series.window is not None:
+        text += f" of {format_window(series.window)}"
+
+    return text + _ongoing_suffix(outage)
+
+
+def _ongoing_suffix(outage: Outage) -> str:
+    return ", ongoing" if outage.first_success is None else ""
+
+
+def format_window(seconds: float | None) -> str:
+    """Format a window: ``15 s``, ``2.5 s``."""
+    return NO_VALUE if seconds is None else f"{seconds:g} s"
+
+
+def format_margin(series: ProbeSeries) -> str:
+    """Describe by how much a series met or exceeded its window."""
+    if series.beyond is None:
+        return "not judged"
+    if series.beyond <= 0:
+        return f"{abs(series.beyond):.1f} s to spare"
+
+    # An outage that is shorter than the window can only have exceeded it by never ending.
+    if series.window is not None and series.longest <= series.window:
+        return "ongoing at the end"
+    return f"exceeded by {series.beyond:.1f} s"
+
+
+def format_latency(series: ProbeSeries, seconds: float) -> str:
+    """Format a latency of the series' successful requests: ``31 ms``, ``1.2 s``."""
+    has_successes = series.sent > series.failed + series.unknown
+    if not has_successes or math.isnan(seconds):
+        return NO_VALUE
+
+    if seconds >= 1:
+        return f"{seconds:.1f} s"
+    return f"{1000 * seconds:.0f} ms"
+
+
+def format_failures(series: ProbeSeries) -> str:
+    """Format the failure count, such as ``71 of 1500``, with any unknown and skipped requests."""
+    counts = [f"{series.failed} of {series.sent}"]
+    if series.unknown:
+        counts.append(f"{series.unknown} unknown")
+    if series.skipped:
+        counts.append(f"{series.skipped} skipped")
+
+    return ", ".join(counts)
+
+
+def time_origin(faults: Iterable[FaultTimes]) -> float:
+    """Return the time that reports show as 0: when the first fault was sent, in seconds since the record's start."""
+    return min((fault.sent for fault in faults if fault.sent is not None), default=0.0)
+
+
+def format_offset(at: float | None, origin: float) -> str:
+    """Format a time relative to ``origin``: ``+14.2 s``, ``−30.0 s``."""
+    if at is None:
+        return NO_VALUE
+
+    seconds = round(at - origin, 1)
+    sign = "−" if seconds < 0 else "+"
+    return f"{sign}{abs(seconds):.1f} s"
+
+
+def describe_recovery(recovery: Milestone) -> str:
+    """Describe a recovery event: ``main-db-2 promoted 17.9 s after the fault``."""
+    return f"{recovery.subject} {recovery.kind} {recovery.after:.1f} s after the fault"
+
+
+def describe_details(event: ClusterEvent) -> str:
+    """Describe an event's details: ``from main-db-1, to main-db-2``."""
+    return ", ".join(f"{key} {value}" for key, value in event.details.items())
+
+
+def describe_ledger(ledger: WriteSummary) -> list[str]:
+    """Describe the results of a probe's writes: ``["1500 acknowledged, 3 failed, 0 unknown", "none lost"]``."""
+    totals = f"{ledger.acknowledged} acknowledged, {ledger.failed} failed, {ledger.unknown} unknown"
+    if ledger.unknown:
+        totals += f" ({ledger.unknown_committed} of them committed)"
+    clauses = [totals]
+
+    if ledger.lost:
+        clauses.append(f"{len(ledger.lost)} lost: rows {format_rows(ledger.lost)}")
+    elif ledger.unchecked:
+        clauses.append("none known to be lost")
+    else:
+        clauses.append("none lost")
+    clauses += [f"{instance} is missing {count}" for instance, count in ledger.missing if count]
+
+    if ledger.duplicated:
+        clauses.append(f"{len(ledger.duplicated)} duplicated: rows {format_rows(ledger.duplicated)}")
+    if ledger.unexpected:
+        clauses.append(f"{ledger.unexpected} unexpected")
+    if ledger.two_primaries:
+        clauses.append(ledger.two_primaries)
+
+    clauses += [f"{instance} could not be queried" for instance in ledger.unchecked]
+    return clauses
+
+
+@dataclass
+class _RowRange:
+    first: int
+    last: int
+
+    def __str__(self) -> str:
+        return str(self.first) if self.first == self.last else f"{self.first}–{self.last}"
+
+
+def format_rows(numbers: Sequence[int]) -> str:
+    """Format the first few ranges of row numbers, and count the other rows: ``12, 40–44 and 3 more``."""
+    ranges: list[_RowRange] = []
+    for number in sorted(numbers):
+        if ranges and number == ranges[-1].last + 1:
+            ranges[-1].last = number
+        else:
+            ranges.append(_RowRange(first=number, last=number))
+
+    text = ", ".join(str(rows) for rows in ranges[:_MAX_LISTED_RANGES])
+    unlisted = sum(rows.last - rows.first + 1 for rows in ranges[_MAX_LISTED_RANGES:])
+    if unlisted:
+        text += f" and {unlisted} more"
+
+    return text
