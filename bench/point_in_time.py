@@ -33,7 +33,7 @@ from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.spool import MERGE_BATCHES, WalSpool
 from drkit.sources.postgres.wal.streams import configured_streams
 from drkit.sources.postgres.wal.windows import (
-    WalRecord,
+    ArchiveRecord,
     recovery_windows,
 )
 from drkit.vault.borg import open_vaults
@@ -184,7 +184,8 @@ def measure_idle(testbed: Testbed, results: Results, *, quick: bool) -> None:
             return sum(path.stat().st_size for vault in vaults for path in vault.glob("data/*/*"))
 
         for _ in range(0 if quick else round(archive.days * (per_day / batches + 1))):
-            archive.store(WalRecord(name=archive.new_name(WAL), stream="other", chain="", created=datetime.now(UTC)))
+            record = ArchiveRecord(name=archive.new_name(WAL), stream="other", chain="", created=datetime.now(UTC))
+            archive.store(record)
         before = stored_bytes()
         with patch.object(wal_archiver, "BASE_INTERVAL", timedelta()):
             back_up_stream(archive, stream)

@@ -26,7 +26,7 @@ from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.recovery import recover
 from drkit.sources.postgres.wal.streams import WalStream, configured_streams
 from drkit.sources.postgres.wal.windows import (
-    WalRecord,
+    ArchiveRecord,
     recovery_windows,
     windows_for,
 )
@@ -78,7 +78,7 @@ class Shop:
             dump.finish()
             return dump.details()
 
-    def records(self) -> list[WalRecord]:
+    def records(self) -> list[ArchiveRecord]:
         return self.archive.read().streams["shop"]
 
     def recovered(self, at: datetime | None = None) -> list[str]:

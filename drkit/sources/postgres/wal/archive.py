@@ -26,7 +26,7 @@ from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import WAL
 from drkit.interfaces.continuous_archive import ArchivedPart
-from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, WalRecord, recovery_windows
+from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, ArchiveRecord, recovery_windows
 from drkit.vault.base import ArchiveInput, Vault
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
@@ -44,7 +44,7 @@ class _Reach(Value):
     end: datetime
 
 
-def _reaches(records: Iterable[WalRecord]) -> dict[str, _Reach]:
+def _reaches(records: Iterable[ArchiveRecord]) -> dict[str, _Reach]:
     reaches: dict[str, _Reach] = {}
     for record in records:
         ends = {f"{record.chain}.{mark.timeline}": mark.time for mark in record.marks}
@@ -55,7 +55,7 @@ def _reaches(records: Iterable[WalRecord]) -> dict[str, _Reach]:
     return reaches
 
 
-def _data_entry(record: WalRecord) -> SourceEntry:
+def _data_entry(record: ArchiveRecord) -> SourceEntry:
     vault, name = (record.base.vault, record.base.archive) if record.base else (WAL, record.name)
     entry = SourceEntry(name=record.stream, kind=WAL, vault=vault, status=OK, archive=name, started=record.created)
     return entry.replace(size=record.size, sha256=record.sha256)
@@ -65,7 +65,7 @@ def _data_entry(record: WalRecord) -> SourceEntry:
 class WalListing:
     """The content of the vault. Only an audit fills ``damage`` and ``lost``, and omits what the user has accepted."""
 
-    records: Sequence[WalRecord] = ()
+    records: Sequence[ArchiveRecord] = ()
     """The trusted records, oldest first."""
     untrusted: Mapping[str, str] = field(default_factory=dict)
     """The reason why each other archive is not trusted."""
@@ -74,8 +74,8 @@ class WalListing:
     """The stream, if known, and the time of each archive that is missing or not trusted."""
 
     @cached_property
-    def streams(self) -> dict[str, list[WalRecord]]:
-        streams: dict[str, list[WalRecord]] = {}
+    def streams(self) -> dict[str, list[ArchiveRecord]]:
+        streams: dict[str, list[ArchiveRecord]] = {}
         for record in self.records:
             streams.setdefault(record.stream, []).append(record)
         return streams
@@ -121,7 +121,7 @@ class WalArchive:
             raise PreflightFailed("cannot archive WAL: the signing key is missing", "run the first drkit backup")
         return signer
 
-    def store(self, record: WalRecord, content: ArchiveInput | None = None) -> None:
+    def store(self, record: ArchiveRecord, content: ArchiveInput | None = None) -> None:
         """Sign a record and store it atomically with its content."""
         payload = base64.b64encode(zlib.compress(record.model_dump_json(exclude_defaults=True).encode()))
         comment = encode_record("wal", {"zlib": payload.decode()}, self.signer())
@@ -152,7 +152,7 @@ class WalArchive:
         for name, comment in comments.items():
             try:
                 payload = decode_record("wal", comment, verifier)["zlib"]
-                record = WalRecord.model_validate_json(zlib.decompress(base64.b64decode(payload)))
+                record = ArchiveRecord.model_validate_json(zlib.decompress(base64.b64decode(payload)))
             except (VerificationFailed, WrongKey) as error:
                 untrusted[name] = error.message
             except ValueError:
@@ -184,12 +184,12 @@ class WalArchive:
                 return {name: cached[key] for name, key in ids.items()}
         raise NoSuchPoint(f"vault {WAL}: archives keep disappearing", "check the vault: drkit verify")
 
-    def open(self, record: WalRecord) -> AbstractContextManager[ChecksumReader]:
+    def open(self, record: ArchiveRecord) -> AbstractContextManager[ChecksumReader]:
         """Open the data of a record. The reader reports its end only if the checksum matches."""
         entry = _data_entry(record)
         return open_checked(self.vaults[entry.vault], entry)
 
-    def record_reach(self, records: Iterable[WalRecord]) -> None:
+    def record_reach(self, records: Iterable[ArchiveRecord]) -> None:
         """Record on this machine how far these records reach, so that a later deletion is noticed."""
         for name, reach in _reaches(records).items():
             self._reach_file(name).write(reach)
@@ -200,7 +200,7 @@ class WalArchive:
     def audit(
         self,
         now: datetime,
-        local_records: Callable[[Sequence[WalRecord]], Iterable[WalRecord]] = lambda _: (),
+        local_records: Callable[[Sequence[ArchiveRecord]], Iterable[ArchiveRecord]] = lambda _: (),
         *,
         only_newest_base: bool = False,
     ) -> WalListing:

@@ -33,7 +33,7 @@ from drkit.sources.postgres.wal.marks import WalMark, thin_marks
 from drkit.sources.postgres.wal.replication import COMMITS_PER_MARK, Connection, Heartbeat, SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.spool import BatchAttempt, ChainSpool, WalDiverged, WalSpool
 from drkit.sources.postgres.wal.streams import WalStream, configured_streams
-from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, StoredSegments, WalRecord, marks_of
+from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, StoredSegments, ArchiveRecord, marks_of
 from drkit.vault.base import StoredArchive
 from drkit.vault.points import archive_names
 
@@ -229,7 +229,7 @@ class WalArchiver:
         self._connection.enter_context(receiver.heartbeats)
         return receiver
 
-    def _prepare_chain(self, records: list[WalRecord], mark: WalMark, acknowledged: int) -> tuple[ChainSpool, WalMark]:
+    def _prepare_chain(self, records: list[ArchiveRecord], mark: WalMark, acknowledged: int) -> tuple[ChainSpool, WalMark]:
         """Continue the newest chain or start one. An empty partial segment tells pg_receivewal where to begin."""
         starts = {record.marks[0].time: record.chain for record in records if record.marks}
         chain = self.spool.chain(starts[max(starts)] if starts else "none", records)
@@ -318,7 +318,7 @@ def _run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float
     raise SourceFailed(f"the WAL archiver stored nothing within {seconds:.0f} s", "see the log of drkit schedule run")
 
 
-def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, WalRecord | None]:
+def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, ArchiveRecord | None]:
     """Store the WAL up to now, and a base backup unless a recent one reaches that far.
 
     Returns:
@@ -348,7 +348,7 @@ def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, Wal
             raise SourceFailed(f"{stream.name}: a failover or a gap interrupted the base backup", transient=True)
         vault = stream.entries[0].vaults[0]
         base = BaseBackup(vault=vault, archive=stored.archive.name, start=start, end=end, parent=parent)
-        record = WalRecord(
+        record = ArchiveRecord(
             name=name, stream=stream.name, chain=chain, created=now, size=stored.size, sha256=stored.sha256, base=base
         )
         archive.store(record)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from pathlib import Path
 
-from drkit.sources.postgres.wal.format import WalEntry, WalReader
+from drkit.sources.postgres.wal.format import WalRecord, WalReader
 from drkit.sources.postgres.wal.marks import UNLISTED, WalMark
 from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS, Heartbeat
 
@@ -46,7 +46,7 @@ class ReceivedWal:
                     previous = [mark, *found][-1]
         return derived
 
-    def _entries(self, history: WalMark, position: int) -> Iterator[tuple[WalEntry, datetime | None]]:
+    def _entries(self, history: WalMark, position: int) -> Iterator[tuple[WalRecord, datetime | None]]:
         first = min(map(history.segment_number, self.sizes), default=0) * history.segment_bytes
         latest = datetime.now(UTC) + timedelta(seconds=MAX_SKEW_SECONDS)
         for entry in WalReader(self.directory, self.sizes, history).entries(max(position, first)):

@@ -40,7 +40,7 @@ _COMMITS = frozenset({(1, 0x00), (1, 0x80), (1, 0x30), (1, 0xB0)})
 _DATABASE_CHANGES = frozenset({(4, 0x00), (4, 0x10), (4, 0x20)})
 
 
-class WalEntry(NamedTuple):
+class WalRecord(NamedTuple):
     """What PostgreSQL calls a WAL record. The next one follows at ``end``."""
 
     end: int
@@ -105,7 +105,7 @@ class WalReader:
         self._history = history
         self._page = lru_cache(maxsize=2)(self._read_page)
 
-    def entries(self, position: int) -> Iterator[WalEntry]:
+    def entries(self, position: int) -> Iterator[WalRecord]:
         """Yield the entries from the start of an entry or of a page to the end of the WAL."""
         size = self._history.page_bytes
         while page := self._page(position // size):
@@ -119,7 +119,7 @@ class WalReader:
             if entry:
                 yield entry
 
-    def _read_entry(self, position: int, length: int) -> tuple[int, WalEntry | None]:
+    def _read_entry(self, position: int, length: int) -> tuple[int, WalRecord | None]:
         size = self._history.page_bytes
         data = b""
         spans = list[tuple[int, int]]()
@@ -136,7 +136,7 @@ class WalReader:
             length = length - count
         operation = data[17], data[16] & 0xF0
         end = _align(position, self._history.segment_bytes if operation == _SWITCH else 8)
-        return end, WalEntry(end, operation, data, spans)
+        return end, WalRecord(end, operation, data, spans)
 
     def _read_page(self, number: int) -> _Page | None:
         size = self._history.page_bytes

@@ -27,7 +27,7 @@ from drkit.sources.postgres.wal.history import (
 from drkit.sources.postgres.wal.spool import WalSpool
 from drkit.sources.postgres.wal.streams import configured_streams, source_of
 from drkit.sources.postgres.wal.verification import verify_archive
-from drkit.sources.postgres.wal.windows import WalRecord, expired_records
+from drkit.sources.postgres.wal.windows import ArchiveRecord, expired_records
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog
 
@@ -89,7 +89,7 @@ class ContinuousWal:
             own = {f"{source}: {change.message}": change.ended for source, change in changes if change.stream == stream}
             name = self.archive.new_name(WAL)
             now = datetime.now(UTC)
-            record = WalRecord(name=name, stream=stream, chain="", created=now, accepts=max(own.values()))
+            record = ArchiveRecord(name=name, stream=stream, chain="", created=now, accepts=max(own.values()))
             result.append(ChangedHistory(stream, "; ".join(own), partial(self.archive.store, record)))
         return result
 

@@ -38,7 +38,7 @@ from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.format import WalReader, open_segment
 from drkit.sources.postgres.wal.marks import ServerProfile, WalMark, format_lsn, parse_lsn
 from drkit.sources.postgres.wal.replication import read_oids
-from drkit.sources.postgres.wal.windows import RecoveryWindow, SegmentPiece, StoredSegments, WalRecord
+from drkit.sources.postgres.wal.windows import RecoveryWindow, SegmentPiece, StoredSegments, ArchiveRecord
 from drkit.vault.base import VaultReader
 
 _PARALLEL_DOWNLOADS = 2
@@ -198,7 +198,7 @@ class _Recovery:
                 self._fetch_intact(records, names, directory / SEGMENTS)
             base_backups.result()
 
-    def _fetch_intact(self, records: Sequence[WalRecord], names: Sequence[str], directory: Path) -> None:
+    def _fetch_intact(self, records: Sequence[ArchiveRecord], names: Sequence[str], directory: Path) -> None:
         """Do without a damaged archive if others have its WAL, or if the recovery ends before it."""
         while damaged := _fetch_segments(self._archive, records, names, directory):
             records = [record for record in records if record.name not in damaged]
@@ -289,7 +289,7 @@ def _fetch_base_backups(archive: WalArchive, window: RecoveryWindow, directory: 
 
 
 def _fetch_segments(
-    archive: WalArchive, records: Sequence[WalRecord], names: Sequence[str], directory: Path
+    archive: WalArchive, records: Sequence[ArchiveRecord], names: Sequence[str], directory: Path
 ) -> dict[str, VerificationFailed]:
     """Replace the segments, and return the error of each damaged record. With any, the segments are unusable."""
     stored = StoredSegments(records)
@@ -300,7 +300,7 @@ def _fetch_segments(
         for record in stored.records_for(name):
             needed.setdefault(record.name, set()).add(name)
 
-    def fetch(record: WalRecord) -> None:
+    def fetch(record: ArchiveRecord) -> None:
         try:
             _unpack_pieces(archive, record, needed[record.name], directory)
         except VerificationFailed as error:
@@ -311,7 +311,7 @@ def _fetch_segments(
     return damaged
 
 
-def _unpack_pieces(archive: WalArchive, record: WalRecord, needed: set[str], directory: Path) -> None:
+def _unpack_pieces(archive: WalArchive, record: ArchiveRecord, needed: set[str], directory: Path) -> None:
     if record.directory:
         for name in needed:
             with open_segment(record.directory, name) as source:

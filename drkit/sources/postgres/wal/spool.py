@@ -30,7 +30,7 @@ from drkit.sources.postgres.wal.derive_marks import ReceivedWal
 from drkit.sources.postgres.wal.format import open_segment, written_bytes
 from drkit.sources.postgres.wal.marks import WalMark, sort_marks, thin_marks
 from drkit.sources.postgres.wal.replication import HEARTBEAT_SECONDS, Heartbeat
-from drkit.sources.postgres.wal.windows import SegmentPiece, StoredSegments, WalRecord, marks_of
+from drkit.sources.postgres.wal.windows import SegmentPiece, StoredSegments, ArchiveRecord, marks_of
 from drkit.vault.points import archive_names
 
 MERGE_BATCHES = 80
@@ -73,7 +73,7 @@ class WalSpool:
         """Take ownership of the spool, or raise ``ClusterBusy`` after ``wait`` seconds."""
         return _lock_spool(self.directory, wait)
 
-    def chain(self, name: str, records: Sequence[WalRecord]) -> ChainSpool:
+    def chain(self, name: str, records: Sequence[ArchiveRecord]) -> ChainSpool:
         return ChainSpool(self._archive, self._stream, self.directory / "spool" / name, records)
 
     def drain(self) -> None:
@@ -87,7 +87,7 @@ class WalSpool:
 class ChainSpool:
     """The directory of one chain. It keeps only the records of its own segments, however long the retention is."""
 
-    def __init__(self, archive: WalArchive, stream: str, directory: Path, records: Sequence[WalRecord]) -> None:
+    def __init__(self, archive: WalArchive, stream: str, directory: Path, records: Sequence[ArchiveRecord]) -> None:
         self._archive = archive
         self._stream = stream
         self.directory = directory
@@ -103,7 +103,7 @@ class ChainSpool:
         temporary.write_text(heartbeat.model_dump_json(), encoding="utf-8")
         temporary.replace(self.heartbeat.path)
 
-    def describe(self, written: Sequence[WalMark]) -> WalRecord:
+    def describe(self, written: Sequence[WalMark]) -> ArchiveRecord:
         """Return a record of all segments, with the marks that the vault does not have yet.
 
         Raises:
@@ -185,7 +185,7 @@ class ChainSpool:
         mark = self.newest_mark.read()
         return min(_MAX_PIECES, _MERGE_BYTES // mark.segment_bytes) if mark else _MAX_PIECES
 
-    def _covered_batches(self, content: WalRecord) -> list[WalRecord]:
+    def _covered_batches(self, content: ArchiveRecord) -> list[ArchiveRecord]:
         """Return the unmerged batches whose entire content is in the spool."""
 
         def is_covered(name: str, piece: SegmentPiece) -> bool:
@@ -194,10 +194,10 @@ class ChainSpool:
         batches = (record for record in self.records if not (record.merged or record.base))
         return [record for record in batches if all(is_covered(*item) for item in record.pieces.items())]
 
-    def _new_record(self, pieces: dict[str, SegmentPiece], marks: Sequence[WalMark]) -> WalRecord:
+    def _new_record(self, pieces: dict[str, SegmentPiece], marks: Sequence[WalMark]) -> ArchiveRecord:
         name = self._archive.new_name(WAL)
         now = datetime.now(UTC)
-        return WalRecord(
+        return ArchiveRecord(
             name=name, stream=self._stream, chain=self.name, created=now, pieces=pieces, marks=tuple(marks)
         )
 
@@ -212,7 +212,7 @@ class ChainSpool:
             self._upload_record(self._new_record(part, marks[:count]).replace(merged=merged))
             marks = marks[count:]
 
-    def _upload_record(self, record: WalRecord) -> None:
+    def _upload_record(self, record: ArchiveRecord) -> None:
         def concatenate(write: Callable[[bytes], None]) -> dict[str, Any]:
             for name, piece in record.pieces.items():
                 self._copy(name, piece.start, piece.end, write)
@@ -237,7 +237,7 @@ class ChainSpool:
                 write(os.pread(file.fileno(), min(_BLOCK, end - offset), offset))
 
 
-def _new_pieces(content: WalRecord, stored: StoredSegments) -> dict[str, SegmentPiece]:
+def _new_pieces(content: ArchiveRecord, stored: StoredSegments) -> dict[str, SegmentPiece]:
     """Return what is not stored yet. A complete segment is one piece, so that a recovery reads few archives."""
     return {
         name: piece if piece.complete else piece.replace(start=last.end)
@@ -292,7 +292,7 @@ def audit_with_spools(archive: WalArchive, now: datetime) -> Iterator[WalListing
         for directory in archive.directory.glob("streams/*/spool/*"):
             _link_files(directory, snapshot / directory.name)
 
-        def add_spools(records: Sequence[WalRecord]) -> Iterator[WalRecord]:
+        def add_spools(records: Sequence[ArchiveRecord]) -> Iterator[ArchiveRecord]:
             for chain, stream in {record.chain: record.stream for record in records}.items():
                 if chain and (snapshot / chain).exists():
                     with suppress(WalDiverged):

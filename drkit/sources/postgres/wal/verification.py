@@ -33,7 +33,7 @@ from drkit.sources.postgres.source_settings import neutralize_session, set_state
 from drkit.sources.postgres.wal.archive import WalArchive
 from drkit.sources.postgres.wal.marks import WalMark
 from drkit.sources.postgres.wal.recovery import recover
-from drkit.sources.postgres.wal.windows import RecoveryWindow, WalRecord, recovery_windows, windows_for
+from drkit.sources.postgres.wal.windows import RecoveryWindow, ArchiveRecord, recovery_windows, windows_for
 from drkit.vault.copies.copied_vault import CopiedVault
 from drkit.vault.points import signing
 from drkit.vault.points.catalog import Catalog, open_descriptor
@@ -94,7 +94,7 @@ def _recover(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWi
     return [*verify_time(archive, current, choose_time(current)), *_verify_random_dump(archive, catalog, windows)]
 
 
-def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
+def _verify_checksum(archive: WalArchive, record: ArchiveRecord) -> None:
     try:
         with archive.open(record) as reader:
             while reader.read(_BLOCK):

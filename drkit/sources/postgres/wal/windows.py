@@ -48,7 +48,7 @@ class BaseBackup(Value):
     """The record of the full backup, if this one is incremental."""
 
 
-class WalRecord(Value):
+class ArchiveRecord(Value):
     """The signed description of a batch of WAL, of a base backup, or of the user's acceptance of a changed history."""
 
     name: str
@@ -71,16 +71,16 @@ class WalRecord(Value):
 class StoredSegments:
     """The segments that the records of one chain add up to."""
 
-    def __init__(self, records: Iterable[WalRecord]) -> None:
-        self._records: dict[str, list[WalRecord]] = {}
+    def __init__(self, records: Iterable[ArchiveRecord]) -> None:
+        self._records: dict[str, list[ArchiveRecord]] = {}
         self._ends: dict[tuple[int, int], int] = {}
         for record in records:
             for name in record.pieces:
                 self._records.setdefault(name, []).append(record)
 
-    def records_for(self, name: str) -> list[WalRecord]:
+    def records_for(self, name: str) -> list[ArchiveRecord]:
         """Return the fewest records that have a segment from its start to its first missing byte."""
-        chosen = list[WalRecord]()
+        chosen = list[ArchiveRecord]()
         reached = SegmentPiece()
         while True:
             adjacent = (record for record in self._records.get(name, ()) if record.pieces[name].start <= reached.end)
@@ -111,12 +111,12 @@ class StoredSegments:
 class RecoveryWindow:
     """A base backup and the marks of one timeline that it reaches without a gap, oldest first."""
 
-    record: WalRecord
+    record: ArchiveRecord
     base: BaseBackup
     marks: Sequence[WalMark]
     has_gap: bool
     """Whether the chain continues after missing WAL."""
-    records: Sequence[WalRecord] = field(repr=False, compare=False)
+    records: Sequence[ArchiveRecord] = field(repr=False, compare=False)
     """All records of the chain when it was listed."""
 
     @property
@@ -139,26 +139,26 @@ class RecoveryWindow:
         return self.marks[max(0, passed - 1)], self.marks[passed]
 
 
-def split_chains(records: Iterable[WalRecord]) -> dict[str, list[WalRecord]]:
+def split_chains(records: Iterable[ArchiveRecord]) -> dict[str, list[ArchiveRecord]]:
     """Return the records of each chain."""
-    chains: dict[str, list[WalRecord]] = {}
+    chains: dict[str, list[ArchiveRecord]] = {}
     for record in records:
         chains.setdefault(record.chain, []).append(record)
     return chains
 
 
-def marks_of(records: Iterable[WalRecord]) -> list[WalMark]:
+def marks_of(records: Iterable[ArchiveRecord]) -> list[WalMark]:
     """Return the marks in records of one chain, in the order of the WAL."""
     return sort_marks(mark for record in records for mark in record.marks)
 
 
-def recovery_windows(records: Iterable[WalRecord]) -> list[RecoveryWindow]:
+def recovery_windows(records: Iterable[ArchiveRecord]) -> list[RecoveryWindow]:
     """Return the windows of all usable base backups, oldest first."""
     windows = (window for chain in split_chains(records).values() for window in _chain_windows(chain))
     return sorted(windows, key=lambda window: (window.start, window.record.created))
 
 
-def _chain_windows(records: Sequence[WalRecord]) -> Iterator[RecoveryWindow]:
+def _chain_windows(records: Sequence[ArchiveRecord]) -> Iterator[RecoveryWindow]:
     names = {"", *(record.name for record in records)}
     stored = StoredSegments(records)
     timelines = [list(marks) for _, marks in groupby(marks_of(records), attrgetter("timeline"))]
@@ -191,7 +191,7 @@ def windows_for(windows: Iterable[RecoveryWindow], at: datetime | None) -> list[
     return [window for window in reversed(started) if rank(window) == best]
 
 
-def expired_records(records: Sequence[WalRecord], days: int, now: datetime) -> list[WalRecord]:
+def expired_records(records: Sequence[ArchiveRecord], days: int, now: datetime) -> list[ArchiveRecord]:
     """Return the records of one stream that a recovery within the last ``days`` does not need.
 
     At least ``days`` base backups stay, so that neither a wrong clock nor a long outage empties the archive.
@@ -210,7 +210,7 @@ def expired_records(records: Sequence[WalRecord], days: int, now: datetime) -> l
     return [record for record in old if not (record.name in needed or _follows_start(record, starts))]
 
 
-def _follows_start(record: WalRecord, starts: Mapping[str, WalMark]) -> bool:
+def _follows_start(record: ArchiveRecord, starts: Mapping[str, WalMark]) -> bool:
     if (start := starts.get(record.chain)) is None:
         return False
     segments = (*map(start.segment_number, record.pieces), *(mark.segment for mark in record.marks))

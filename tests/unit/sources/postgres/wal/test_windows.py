@@ -20,10 +20,10 @@ from drkit.sources.postgres.wal.history import DumpChoice, choose_recovery, find
 from drkit.sources.postgres.wal.marks import ServerProfile, WalMark
 from drkit.sources.postgres.wal.spool import WalSpool
 from drkit.sources.postgres.wal.windows import (
+    ArchiveRecord,
     BaseBackup,
     SegmentPiece,
     StoredSegments,
-    WalRecord,
     expired_records,
     recovery_windows,
 )
@@ -43,16 +43,16 @@ def mark(day: int, **changes: Any) -> WalMark:
     return plain.replace(sources={"database/shop": "shop"}, **changes)
 
 
-def record(name: str, day: int, **fields: Any) -> WalRecord:
-    return WalRecord(name=name, stream="shop", chain="a", created=mark(day).time, size=0, sha256="", **fields)
+def record(name: str, day: int, **fields: Any) -> ArchiveRecord:
+    return ArchiveRecord(name=name, stream="shop", chain="a", created=mark(day).time, size=0, sha256="", **fields)
 
 
-def batch(day: int, suffix: str = "") -> WalRecord:
+def batch(day: int, suffix: str = "") -> ArchiveRecord:
     piece = SegmentPiece(end=100, complete=not suffix)
     return record(f"wal {day}", day, pieces={mark(day).segment_name(day): piece}, marks=(mark(day),))
 
 
-def base(day: int, parent: str = "") -> WalRecord:
+def base(day: int, parent: str = "") -> ArchiveRecord:
     backup = BaseBackup(vault="databases", archive="", start=mark(day), end=mark(day), parent=parent)
     return record(f"base {day}", day, base=backup)
 
@@ -67,7 +67,7 @@ def test_segment_names_follow_the_history() -> None:
 
 
 @pytest.mark.parametrize(("middle", "last"), [([batch(2)], 3), ([batch(2, ".partial")], 2), ([], 1)])
-def test_a_window_ends_at_a_missing_or_partial_segment(middle: list[WalRecord], last: int) -> None:
+def test_a_window_ends_at_a_missing_or_partial_segment(middle: list[ArchiveRecord], last: int) -> None:
     (window,) = recovery_windows([batch(1), base(1), *middle, batch(3)])
     assert (window.end, window.has_gap) == (mark(last).time, last != 3)
 
