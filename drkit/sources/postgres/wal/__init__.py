@@ -1,1 +1,4 @@
-"""Continuous archiving of the write-ahead log, and recovery from it."""
+"""Continuous archiving of PostgreSQL's write-ahead log (WAL), and recovery from it.
+
+``docs/design/wal.md`` shows how the modules work together, and lists their terms and invariants.
+"""

@@ -1,20 +1,27 @@
 """The storage of WAL and base backups, and the audit that finds missing and forged archives.
 
-Each archive carries its record, compressed and signed, in its comment. The record has the archive's name and the
-SHA-256 of the data, so archives can be neither forged nor swapped.
+Each archive in the WAL vault carries its ``ArchiveRecord``, compressed and signed, in its comment. The record has the
+archive's name and the SHA-256 of the data, so archives can be neither forged nor swapped. A base backup is in a vault
+of the dumps, and an empty archive in the WAL vault carries its record.
+
+Signatures do not reveal a deletion. An archive that is missing from the middle leaves a gap in the WAL, but the newest
+ones would leave no trace. So this machine also notes the *reach* of what it has stored: the time up to which the
+archives went. The audit reports a vault that no longer reaches as far.
 """
 
 from __future__ import annotations
 
 import base64
+import logging
 import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp, format_timestamp_ms
@@ -26,7 +33,14 @@ from drkit.common.values import Value
 from drkit.config.model import Config
 from drkit.config.sections import WAL
 from drkit.interfaces.continuous_archive import ArchivedPart
-from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, ArchiveRecord, recovery_windows
+from drkit.sources.postgres.wal.windows import (
+    ArchiveRecord,
+    BaseBackup,
+    RecordedBase,
+    RecoveryWindow,
+    base_backups_of,
+    recovery_windows,
+)
 from drkit.vault.base import ArchiveInput, Vault
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
@@ -35,6 +49,20 @@ from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.points.signing import decode_record, encode_record
 
 _CLOCK_MARGIN = timedelta(minutes=10)
+"""Allows for a PostgreSQL server whose clock is ahead of this machine's."""
+_LISTING_ATTEMPTS = 3
+
+_log = logging.getLogger(__name__)
+
+
+class ArchiveProblem(NamedTuple):
+    """Damage that an audit has found."""
+
+    stream: str
+    """Empty if it is not known, because the archive is not trusted."""
+    message: str
+    lost_until: datetime | None = None
+    """The time of archives that are missing or not trusted, if the remaining records do not show it."""
 
 
 class _Reach(Value):
@@ -44,37 +72,25 @@ class _Reach(Value):
     end: datetime
 
 
-def _reaches(records: Iterable[ArchiveRecord]) -> dict[str, _Reach]:
-    reaches: dict[str, _Reach] = {}
-    for record in records:
-        ends = {f"{record.chain}.{mark.timeline}": mark.time for mark in record.marks}
-        ends |= {record.name: record.base.end.time} if record.base else {}
-        for name, end in ends.items():
-            if name not in reaches or reaches[name].end < end:
-                reaches[name] = _Reach(stream=record.stream, end=end)
-    return reaches
-
-
-def _data_entry(record: ArchiveRecord) -> SourceEntry:
-    vault, name = (record.base.vault, record.base.archive) if record.base else (WAL, record.name)
-    entry = SourceEntry(name=record.stream, kind=WAL, vault=vault, status=OK, archive=name, started=record.created)
-    return entry.replace(size=record.size, sha256=record.sha256)
-
-
 @dataclass(frozen=True, kw_only=True)
 class WalListing:
-    """The content of the vault. Only an audit fills ``damage`` and ``lost``, and omits what the user has accepted."""
+    """The content of the WAL vault."""
 
     records: Sequence[ArchiveRecord] = ()
     """The trusted records, oldest first."""
     untrusted: Mapping[str, str] = field(default_factory=dict)
-    """The reason why each other archive is not trusted."""
-    damage: Mapping[str, str] = field(default_factory=dict)
-    lost: Sequence[tuple[str, datetime]] = ()
-    """The stream, if known, and the time of each archive that is missing or not trusted."""
+    """The reason why each other archive is not trusted, by its name."""
+    problems: Mapping[str, ArchiveProblem] = field(default_factory=dict)
+    """By archive name or ``CHAIN.TIMELINE``. Only an audit fills this, and it omits what the user has accepted."""
+
+    @property
+    def damage(self) -> Mapping[str, str]:
+        """The message of each problem. Several problems can have the same one."""
+        return {name: problem.message for name, problem in self.problems.items()}
 
     @cached_property
     def streams(self) -> dict[str, list[ArchiveRecord]]:
+        """The records by the name of their stream."""
         streams: dict[str, list[ArchiveRecord]] = {}
         for record in self.records:
             streams.setdefault(record.stream, []).append(record)
@@ -87,27 +103,35 @@ class WalListing:
 
 @dataclass(frozen=True)
 class WalArchive:
-    """The WAL and base backups of a cluster."""
+    """The WAL and base backups of all PostgreSQL servers of a cluster."""
 
     config: Config
     vaults: Mapping[str, Vault]
+    """By name: the WAL vault, and the vaults of the dumps, which hold the base backups."""
     reporter: Reporter
 
     @property
     def directory(self) -> Path:
         """The state of continuous archiving on this machine."""
-        return state.state_dir() / WAL / f"{archive_names.slug(self.config.cluster.name)}-{self.vaults[WAL].identity}"
+        cluster = archive_names.slug(self.config.cluster.name)
+        return state.state_dir() / WAL / f"{cluster}-{self.vaults[WAL].identity}"
 
     @property
     def days(self) -> int:
         """How far back a recovery must be possible."""
         return max(1, self.config.vaults[WAL].keep.daily)
 
+    @property
+    def accepted_damage(self) -> StateFile[dict[str, str]]:
+        """The entries of ``WalListing.damage`` that the user has accepted on this machine."""
+        return StateFile(self.directory / "accepted.json", dict[str, str], default={})
+
     def prefix(self, kind: str) -> str:
         """Return the start of the names of ``wal`` or ``base`` archives, which belong to no recovery point."""
         return f"{archive_names.slug(self.config.cluster.name)}.{kind}-"
 
     def new_name(self, kind: str) -> str:
+        """Return a unique name for an archive, such as ``prod.wal-20260301T142958Z-3fa9c1``."""
         return self.prefix(kind) + archive_names.new_point_id(datetime.now(UTC))
 
     def lock(self, vault: str = WAL) -> AbstractContextManager[None]:
@@ -116,39 +140,120 @@ class WalArchive:
         return acquire_vault_lock(self.vaults[vault], "continuous archiving", wait, self.reporter)
 
     def signer(self) -> signing.Signer:
+        """Return the signing key, or raise ``PreflightFailed`` if this machine does not have it."""
         signer = signing.existing_signer(self.config)
         if signer is None:
             raise PreflightFailed("cannot archive WAL: the signing key is missing", "run the first drkit backup")
         return signer
 
     def store(self, record: ArchiveRecord, content: ArchiveInput | None = None) -> None:
-        """Sign a record and store it atomically with its content."""
-        payload = base64.b64encode(zlib.compress(record.model_dump_json(exclude_defaults=True).encode()))
+        """Sign a record and store it atomically with its content. Without content, the archive is empty."""
+        document = record.model_dump_json(exclude_defaults=True)
+        payload = base64.b64encode(zlib.compress(document.encode()))
         comment = encode_record("wal", {"zlib": payload.decode()}, self.signer())
+
         with self.lock(), MemoryStream(b"") as empty:
             self.vaults[WAL].store(record.name, content or empty, file_name=WAL, comment=comment)
+
         self.record_reach([record])
 
+    def record_reach(self, records: Iterable[ArchiveRecord]) -> None:
+        """Note on this machine how far these records reach, so that a later deletion is noticed."""
+        for name, reach in _reaches(records).items():
+            self._reach_file(name).write(reach)
+
     def read(self) -> WalListing:
-        """List the vault and check all signatures."""
-        return self._decode(self._comments())
+        """List the vault and check all signatures. A vault that does not exist yet gives an empty listing."""
+        return self._decode(self._read_comments())
+
+    def open(self, record: ArchiveRecord) -> AbstractContextManager[ChecksumReader]:
+        """Open the WAL or base backup of a record. The reader reports its end only if the checksum matches."""
+        entry = _data_entry(record)
+        return open_checked(self.vaults[entry.vault], entry)
 
     def parts(self) -> list[ArchivedPart]:
         """Return the archives of the trusted records. A base backup comes before the empty archive with its record."""
-        comments = self._comments()
+        comments = self._read_comments()
+
         parts = []
         for record in self._decode(comments).records:
-            entry = _data_entry(record)
+            data = _data_entry(record)
+            comment = comments[record.name]
             if record.base:
-                parts.append(ArchivedPart(entry))
-                entry = entry.replace(vault=WAL, archive=record.name, size=0)
-            parts.append(ArchivedPart(entry, comments[record.name]))
+                empty = data.replace(vault=WAL, archive=record.name, size=0)
+                parts += [ArchivedPart(data), ArchivedPart(empty, comment)]
+            else:
+                parts.append(ArchivedPart(data, comment))
+
         return parts
 
+    def audit(
+        self,
+        now: datetime,
+        local_records: Callable[[Sequence[ArchiveRecord]], Iterable[ArchiveRecord]] = lambda _: (),
+        *,
+        only_newest_base: bool = False,
+    ) -> WalListing:
+        """Return the listing with its problems, and without base backups whose data is missing. No data is read.
+
+        Args:
+            local_records: gets the vault's records, and returns further ones for WAL that is only on this machine.
+            only_newest_base: require only the newest base backup of each stream to be usable.
+        """
+        # This comes before the listing. Otherwise, WAL that is stored in between would look missing.
+        noted_reaches = {path.name: self._reach_file(path.name).read() for path in self.directory.glob("reach/[!.]*")}
+        listing = self.read()
+
+        backups = [backup for backup in base_backups_of(listing.records) if backup.base.vault in self.vaults]
+        existing = self._existing_archives([backup.base for backup in backups])
+        records = [record for record in listing.records if not record.base or record.base.archive in existing]
+
+        local = list(local_records(records))
+        records += local
+
+        if only_newest_base:
+            newest_by_stream = {backup.record.stream: backup for backup in backups}
+            backups = list(newest_by_stream.values())
+
+        problems = self._describe_untrusted(listing, now)
+        problems |= _find_gaps(backups, records)
+        problems |= self._find_deletions(noted_reaches, [*listing.records, *local], now)
+
+        accepted = self.accepted_damage.read()
+        unaccepted = {name: problem for name, problem in problems.items() if accepted.get(name) != problem.message}
+        return WalListing(records=records, untrusted=listing.untrusted, problems=unaccepted)
+
+    def _read_comments(self) -> dict[str, str]:
+        """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
+        vault = self.vaults[WAL]
+        pattern = re.compile(rf"{self.prefix(WAL)}[\w-]+")
+
+        path = state.cache_dir() / WAL / f"{self.directory.name}.json"
+        cache: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
+        comments_by_id = cache.read()
+
+        for _ in range(_LISTING_ATTEMPTS):
+            try:
+                ids = {item.name: item.archive_id for item in vault.archives() if pattern.fullmatch(item.name)}
+            except NoRepository:
+                return {}
+
+            fetched = vault.comments(name for name in ids if ids[name] not in comments_by_id)
+            comments_by_id |= {ids[name]: comment for name, comment in fetched.items()}
+            if any(archive_id not in comments_by_id for archive_id in ids.values()):
+                continue  # the archiver has merged its batches since the listing
+
+            if fetched:
+                cache.write({archive_id: comments_by_id[archive_id] for archive_id in ids.values()})
+            return {name: comments_by_id[archive_id] for name, archive_id in ids.items()}
+
+        raise NoSuchPoint(f"vault {WAL}: archives keep disappearing", "check the vault: drkit verify")
+
     def _decode(self, comments: Mapping[str, str]) -> WalListing:
+        verifier = signing.load_verifier(self.config)
         records = []
         untrusted = {}
-        verifier = signing.load_verifier(self.config)
+
         for name, comment in comments.items():
             try:
                 payload = decode_record("wal", comment, verifier)["zlib"]
@@ -162,92 +267,102 @@ class WalArchive:
                     records.append(record)
                 else:
                     untrusted[name] = f"its record belongs to {record.name}"
+
         return WalListing(records=sorted(records, key=lambda record: record.created), untrusted=untrusted)
 
-    def _comments(self) -> dict[str, str]:
-        """Return the comments by archive name. Borg opens each archive for that, so they are cached by archive id."""
-        vault = self.vaults[WAL]
-        path = state.cache_dir() / WAL / f"{self.directory.name}.json"
-        file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
-        pattern = re.compile(rf"{self.prefix(WAL)}[\w-]+")
-        cached = file.read()
-        for _ in range(3):
-            try:
-                ids = {item.name: item.archive_id for item in vault.archives() if pattern.fullmatch(item.name)}
-            except NoRepository:
-                return {}
-            new = vault.comments(name for name in ids if ids[name] not in cached)
-            cached |= {ids[name]: comment for name, comment in new.items()}
-            if cached.keys() >= set(ids.values()):  # otherwise archives were merged in between
-                if new:
-                    file.write({key: cached[key] for key in ids.values()})
-                return {name: cached[key] for name, key in ids.items()}
-        raise NoSuchPoint(f"vault {WAL}: archives keep disappearing", "check the vault: drkit verify")
-
-    def open(self, record: ArchiveRecord) -> AbstractContextManager[ChecksumReader]:
-        """Open the data of a record. The reader reports its end only if the checksum matches."""
-        entry = _data_entry(record)
-        return open_checked(self.vaults[entry.vault], entry)
-
-    def record_reach(self, records: Iterable[ArchiveRecord]) -> None:
-        """Record on this machine how far these records reach, so that a later deletion is noticed."""
-        for name, reach in _reaches(records).items():
-            self._reach_file(name).write(reach)
-
-    def _reach_file(self, name: str) -> StateFile[_Reach | None]:
-        return StateFile(self.directory / "reach" / name, _Reach, default=None)
-
-    def audit(
-        self,
-        now: datetime,
-        local_records: Callable[[Sequence[ArchiveRecord]], Iterable[ArchiveRecord]] = lambda _: (),
-        *,
-        only_newest_base: bool = False,
-    ) -> WalListing:
-        """Return the listing without unusable base backups, and with its damage."""
-        # Read first: WAL that is stored after the listing would look missing.
-        recorded = {file.name: self._reach_file(file.name).read() for file in self.directory.glob("reach/[!.]*")}
-        listed = self.read()
-        bases = [(record, record.base) for record in listed.records if record.base and record.base.vault in self.vaults]
-        present = self._existing_archives([base for _, base in bases])
-        records = [record for record in listed.records if not record.base or record.base.archive in present]
-        local = list(local_records(records))
-        records += local
-        problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listed.untrusted.items()}
-        lost = {name: ("", archive_names.point_time(name.removeprefix(self.prefix(WAL))) or now) for name in problems}
-        windows = {window.record.name: window for window in recovery_windows(records)}
-        newest = {record.stream: (record, base) for record, base in bases}
-        for record, base in newest.values() if only_newest_base else bases:
-            if record.name not in windows:
-                problems[record.name] = f"{record.stream}: the base backup {base.archive} or its WAL is missing"
-            elif windows[record.name].has_gap:
-                end = format_timestamp(windows[record.name].end)
-                problems[record.name] = f"{record.stream}: the WAL has a gap after {end}"
-        actual = _reaches((*listed.records, *local))
-        for name, reach in recorded.items():
-            # Retention goes by this machine's clock, and by the start of a base backup.
-            created = archive_names.point_time(name.removeprefix(self.prefix(WAL)))
-            if reach is None or now - (created or reach.end - _CLOCK_MARGIN) >= timedelta(days=self.days):
-                continue
-            if name not in actual or actual[name].end < reach.end:
-                problems[name] = f"{reach.stream}: archives that reached {format_timestamp_ms(reach.end)} are missing"
-                lost[name] = reach.stream, reach.end
-        accepted = self.accepted_damage.read()
-        damage = {name: text for name, text in problems.items() if accepted.get(name) != text}
-        return replace(listed, records=records, damage=damage, lost=[lost[name] for name in damage if name in lost])
-
     def _existing_archives(self, bases: Sequence[BaseBackup]) -> set[str]:
+        """Return the names of the archives in the vaults of these base backups."""
         names: set[str] = set()
+
         for vault in {base.vault for base in bases}:
             try:
                 names |= {item.name for item in self.vaults[vault].archives()}
             except NoRepository:
                 continue
-            except DrkitError:  # a locked or unreachable vault must not hide the state of the WAL, or of other streams
+            except DrkitError:
+                # A locked or unreachable vault must not hide the state of the WAL, or of other streams.
+                _log.info("assuming that vault %s has its base backups: it cannot be listed", vault)
                 names |= {base.archive for base in bases if base.vault == vault}
+
         return names
 
-    @property
-    def accepted_damage(self) -> StateFile[dict[str, str]]:
-        """The results of ``audit`` that the user has accepted on this machine."""
-        return StateFile(self.directory / "accepted.json", dict[str, str], default={})
+    def _describe_untrusted(self, listing: WalListing, now: datetime) -> dict[str, ArchiveProblem]:
+        problems = {}
+        for name, reason in listing.untrusted.items():
+            message = f"the archive {name} is not trusted: {reason}"
+            problems[name] = ArchiveProblem(stream="", message=message, lost_until=self._time_in_name(name) or now)
+        return problems
+
+    def _find_deletions(
+        self, noted_reaches: Mapping[str, _Reach | None], records: Sequence[ArchiveRecord], now: datetime
+    ) -> dict[str, ArchiveProblem]:
+        """Report where the records reach less far than this machine has noted, unless retention explains that."""
+        actual_reaches = _reaches(records)
+
+        problems = {}
+        for name, noted in noted_reaches.items():
+            if noted is None or self._may_have_expired(name, noted, now):
+                continue
+
+            if name not in actual_reaches or actual_reaches[name].end < noted.end:
+                message = f"{noted.stream}: archives that reached {format_timestamp_ms(noted.end)} are missing"
+                problems[name] = ArchiveProblem(noted.stream, message, lost_until=noted.end)
+
+        return problems
+
+    def _may_have_expired(self, name: str, reach: _Reach, now: datetime) -> bool:
+        # Retention goes by this machine's clock, and by the start of a base backup.
+        created = self._time_in_name(name) or reach.end - _CLOCK_MARGIN
+        return now - created >= timedelta(days=self.days)
+
+    def _time_in_name(self, name: str) -> datetime | None:
+        return archive_names.point_time(name.removeprefix(self.prefix(WAL)))
+
+    def _reach_file(self, name: str) -> StateFile[_Reach | None]:
+        return StateFile(self.directory / "reach" / name, _Reach, default=None)
+
+
+def _find_gaps(backups: Iterable[RecordedBase], records: Sequence[ArchiveRecord]) -> dict[str, ArchiveProblem]:
+    """Report the base backups that cannot be recovered at all, or not to the end of their chain."""
+    last_windows = {window.record.name: window for window in recovery_windows(records)}
+
+    problems = {}
+    for record, base in backups:
+        window = last_windows.get(record.name)
+        if window is None:
+            message = f"{record.stream}: the base backup {base.archive} or its WAL is missing"
+            problems[record.name] = ArchiveProblem(record.stream, message)
+        elif window.has_gap:
+            message = f"{record.stream}: the WAL has a gap after {format_timestamp(window.end)}"
+            problems[record.name] = ArchiveProblem(record.stream, message)
+
+    return problems
+
+
+def _reaches(records: Iterable[ArchiveRecord]) -> dict[str, _Reach]:
+    """Return the reach of each timeline by ``CHAIN.TIMELINE``, and of each base backup by the name of its record."""
+    reaches: dict[str, _Reach] = {}
+
+    for record in records:
+        ends = {f"{record.chain}.{mark.timeline}": mark.time for mark in record.marks}
+        if record.base:
+            ends[record.name] = record.base.end.time
+
+        for name, end in ends.items():
+            if name not in reaches or reaches[name].end < end:
+                reaches[name] = _Reach(stream=record.stream, end=end)
+
+    return reaches
+
+
+def _data_entry(record: ArchiveRecord) -> SourceEntry:
+    """Describe a record's data like a source of a recovery point, which is what the vault's readers take."""
+    if record.base:
+        vault = record.base.vault
+        archive = record.base.archive
+    else:
+        vault = WAL
+        archive = record.name
+
+    entry = SourceEntry(name=record.stream, kind=WAL, vault=vault, status=OK, archive=archive, started=record.created)
+    return entry.replace(size=record.size, sha256=record.sha256)

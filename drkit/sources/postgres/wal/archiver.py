@@ -1,10 +1,23 @@
 """The archiving service: batches of WAL and base backups of each stream.
 
-One process at a time owns a stream's spool. Other commands request a batch from that process through ``archive_now``.
+A *stream* is one PostgreSQL server with its standbys. ``pg_receivewal`` writes its WAL to the *spool* on this machine
+all the time. For each *batch*, the archiver takes a *mark*, which ties the server's time to a position in the WAL. It
+waits for the WAL up to that position, and stores both. WAL that was received without a break forms a *chain*.
+
+Invariants:
+
+- One process at a time owns a stream's spool. Other commands request a batch from it through ``archive_now``.
+- A batch is reported as stored only when the vault has the WAL up to its mark.
+- One run of ``pg_receivewal`` belongs to one primary. When the server fails or changes, the archiver stops the
+  program, stores what it has received, and connects again.
+- A connection continues the newest chain only if the server continues its history and still has the WAL from its end.
+  Otherwise a new chain starts, and the old one stays as it is.
+- A base backup gets its record last: after its data, and after the WAL up to its end on the same chain and timeline.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 import shutil
@@ -16,7 +29,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from drkit.common import process, state
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, SourceFailed, SourceInterrupted, WrongKey
@@ -33,61 +46,154 @@ from drkit.sources.postgres.wal.marks import WalMark, thin_marks
 from drkit.sources.postgres.wal.replication import COMMITS_PER_MARK, Connection, Heartbeat, SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.spool import BatchAttempt, ChainSpool, WalDiverged, WalSpool
 from drkit.sources.postgres.wal.streams import WalStream, configured_streams
-from drkit.sources.postgres.wal.windows import BaseBackup, RecoveryWindow, StoredSegments, ArchiveRecord, marks_of
+from drkit.sources.postgres.wal.windows import ArchiveRecord, BaseBackup, RecoveryWindow, StoredSegments, marks_of
 from drkit.vault.base import StoredArchive
 from drkit.vault.points import archive_names
 
 BATCH_SECONDS = 45.0
 """Leaves time for the upload within a recovery point objective of one minute."""
 IDLE_BATCHES = 3
-"""While nothing commits, only one in this many batches is stored. Each costs Borg's list of archives."""
+"""While nothing commits, only one in this many batches is stored, because Borg writes its list of archives for each."""
 _STALL_SECONDS = 300.0
-_MIN_FREE_BYTES = 512 * 1024**2
 _CONFIRM_SECONDS = 10.0
+_REQUEST_SECONDS = 3600
 _RETRY_SECONDS = 5.0
 _POLL_SECONDS = 0.2
 _IDLE_POLL_SECONDS = 0.5
 _POD_HEARTBEAT_SECONDS = 3.0
 """No restore reads the spool of a pod, so frequent heartbeats would only cost a percent of a core."""
+_MIN_FREE_BYTES = 512 * 1024**2
 _SEGMENT_REMOVED = re.compile(r"(?<![/\"0-9A-F])[0-9A-F]{24}(?![.\"0-9A-F])")
-"""Matches "requested WAL segment … has already been removed" in any language: other messages quote file names."""
-
+"""Matches "requested WAL segment 000000010000000000000003 has already been removed" in any language.
+It looks for the bare name of a segment, because other messages quote file names."""
 
 BASE_INTERVAL = timedelta(hours=23)
 """Less than a day, so that the same scheduled run takes the base backup each day."""
 _FULL_INTERVAL = timedelta(days=7)
+_BASE_POLL_SECONDS = 1.0
 _BASE_RETRY_SECONDS = 120.0
 _MAX_MANIFEST_BYTES = 256 * 1024**2
 _SUMMARIZE_WAL_QUERY = "select from pg_settings where name = 'summarize_wal' and setting = 'on'"
 
+_log = logging.getLogger(__name__)
+
+
+def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
+    """Return two loops for each stream, each for a thread of its own. They end only if a key has changed."""
+    loops: list[Callable[[], NoReturn]] = []
+    for stream in configured_streams(archive.config):
+        loops.append(partial(_batch_loop, archive, stream))
+        loops.append(partial(_base_backup_loop, archive, stream))
+    return loops
+
+
+def _batch_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
+    """Own the spool, and store each batch that is due or requested. A failure that lasts is reported once."""
+    last_failure = ""
+    requested = False
+
+    with closing(WalArchiver(archive, stream)) as archiver, archiver.spool.lock(wait=math.inf):
+        while True:
+            started = time.monotonic()
+            failure = ""
+
+            try:
+                is_done = archiver.store_batch(even_if_idle=requested or bool(last_failure))
+                if not is_done:
+                    continue
+            except WrongKey:
+                raise  # a new process reads the rotated passphrase
+            except Exception as error:  # noqa: BLE001 - see as_stream_error
+                failure = as_stream_error(stream, error).message_with_hint
+
+            if failure and failure != last_failure:
+                archive.reporter.warn(f"WAL archiving failed: {failure}")
+            elif last_failure and not failure:
+                archive.reporter.note(f"{stream.name}: WAL archiving has resumed")
+            last_failure = failure
+
+            requested = archiver.wait(started, failed=bool(failure))
+
+
+def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
+    """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
+    spool = WalSpool(archive, stream.name)
+    covered_state: tuple[str, int, int] | None = None
+
+    while True:
+        attempt = spool.last_attempt.read()
+
+        if attempt.mark:
+            current_state = (attempt.chain, attempt.mark.timeline, attempt.mark.lost_slots)
+            try:
+                if current_state != covered_state:
+                    back_up_stream(archive, stream)
+                    covered_state = current_state
+            except Exception as error:  # noqa: BLE001 - see as_stream_error
+                archive.reporter.warn(f"the base backup failed: {as_stream_error(stream, error).message}")
+                process.pause(_BASE_RETRY_SECONDS)
+
+        process.pause(_BASE_POLL_SECONDS)
+
+
+def as_stream_error(stream: WalStream, error: Exception) -> DrkitError:
+    """Turn any error into one of this stream, because one PostgreSQL server must not be able to stop the others."""
+    if isinstance(error, DrkitError):
+        return error
+    return SourceFailed(f"{stream.name}: unexpected: {error!r:.300}")
+
+
+class _PendingMark(NamedTuple):
+    started: datetime
+    """This machine's time just before the mark was taken."""
+    mark: WalMark
+
 
 @dataclass(kw_only=True)
 class _Receiver:
-    """A running ``pg_receivewal``."""
+    """A running ``pg_receivewal``, and the marks of its primary."""
 
     primary: WalPrimary
     child: subprocess.Popen[bytes]
     stderr: process.TailReader
     chain: ChainSpool
-    newest: WalMark
-    pending: list[tuple[datetime, WalMark]]
-    """The marks that are not in the vault yet, with the local time just before each."""
-    idle_batches: int = IDLE_BATCHES
-    """How many batches in a row had no commit since one was stored."""
-    position: int = 0
-    advanced_at: float = field(default_factory=time.monotonic)
     heartbeats: ExitStack = field(default_factory=ExitStack)
 
+    newest: WalMark
+    pending: list[_PendingMark]
+    """The marks that are not known to be in the vault, oldest first."""
+    must_store: bool = True
+    """Whether the vault may be missing more than the marks of an idle server."""
+    idle_batches: int = 0
+    """How many batches had no commit since one was stored."""
+
+    position: int = 0
+    """How far the WAL is on this machine's disk, according to the replication slot."""
+    advanced_at: float = field(default_factory=time.monotonic)
+    """When ``position`` last changed, in monotonic seconds."""
+
+    def has_exited(self) -> bool:
+        return self.child.poll() is not None
+
     def record_heartbeat(self, heartbeat: Heartbeat) -> None:
-        if self.child.poll() is None:  # otherwise another server may have answered
+        if not self.has_exited():  # otherwise another server may have answered
             self.chain.record_heartbeat(heartbeat)
 
     def add_mark(self, started: datetime, mark: WalMark) -> None:
         last = self.newest
-        is_idle = last.commits and last.commits[1] >= last.xid and mark.xid == last.xid + COMMITS_PER_MARK
-        self.idle_batches += 1 if is_idle and mark.sources == last.sources else IDLE_BATCHES
+
+        # A transaction that was open at the last mark can commit without using a new id.
+        none_was_open = last.commits is not None and last.commits.newest_xid >= last.xid
+        only_own_commits = mark.xid == last.xid + COMMITS_PER_MARK
+
+        if none_was_open and only_own_commits and mark.sources == last.sources:
+            self.idle_batches += 1
+        else:
+            self.must_store = True
+
+        # What the archiver found when it connected holds for all marks of the connection.
         self.newest = mark.replace(diverged=last.diverged, successor=last.successor, lost_slots=last.lost_slots)
-        self.pending.append((started, self.newest))
+        self.pending.append(_PendingMark(started, self.newest))
         self.chain.newest_mark.write(self.newest)
 
 
@@ -98,182 +204,296 @@ class WalArchiver:
         self._archive = archive
         self._stream = stream
         self.spool = WalSpool(archive, stream.name)
+
         self._connection = ExitStack()
         self._receiver: _Receiver | None = None
-        self._broken_chain = self._diverged_chain = ""
+
+        # The next connection must not continue the chains with these names.
+        self._chain_with_gap = ""
+        self._diverged_chain = ""
 
     def close(self) -> None:
+        """Stop receiving. The spool keeps its files, and a further batch would connect again."""
         self._receiver = None
         self._connection.close()
 
     def store_batch(self, *, even_if_idle: bool = True) -> bool:
-        """Store the WAL up to now, and return False if the receiver is still catching up.
+        """Store the WAL up to now, and write the outcome to ``spool.last_attempt``.
 
-        If the server is lost, what it has sent is stored before the error is raised. If the vault fails, the receiver
-        keeps running.
+        If the PostgreSQL server is lost, what it has sent is stored before the error is raised. If the vault fails,
+        the receiver keeps running.
+
+        Returns:
+            False if the call should be repeated at once: the receiver is still catching up, or the chain has ended.
         """
         started = datetime.now(UTC)
+
         try:
-            try:
-                receiver = self._receive(started)
-                return self._store(receiver) if even_if_idle or receiver.idle_batches >= IDLE_BATCHES else True
-            except (SourceFailed, PreflightFailed):
-                self.close()
-                self.spool.drain()
-                raise
-        except SourceInterrupted as error:
+            return self._receive_and_store(started, even_if_idle=even_if_idle)
+        except SourceInterrupted as error:  # a gap, or WAL that contradicts the vault
             self._archive.reporter.warn(error.message)
             return False
         except Exception as error:
             failure = as_stream_error(self._stream, error)
-            attempt = BatchAttempt(started=started, error=failure.message, hint=failure.hint)
-            self.spool.last_attempt.write(attempt.replace(slot_dropped=isinstance(error, SlotDropped)))
+            slot_dropped = isinstance(error, SlotDropped)
+            attempt = BatchAttempt(started=started, error=failure.message, hint=failure.hint, slot_dropped=slot_dropped)
+            self.spool.last_attempt.write(attempt)
             raise
-
-    def _store(self, receiver: _Receiver) -> bool:
-        confirmed = [(at, mark) for at, mark in receiver.pending if mark.lsn < receiver.position]
-        try:
-            receiver.chain.store(thin_marks(mark for _, mark in receiver.pending))
-        except WalDiverged:
-            self._diverged_chain = receiver.chain.name
-            raise
-        del receiver.pending[: len(confirmed)]
-        receiver.idle_batches = IDLE_BATCHES if receiver.pending else 0
-        for at, mark in confirmed[-1:]:
-            self.spool.last_attempt.write(BatchAttempt(started=at, chain=receiver.chain.name, mark=mark))
-        return bool(confirmed)
 
     def wait(self, since: float, *, failed: bool) -> bool:
-        """Wait until the next batch is due or the receiver has exited. Return whether a batch was requested."""
-        request = self.spool.directory / "request"
+        """Wait until the next batch is due, and return whether another process has requested it.
+
+        Args:
+            since: when the last batch started, in monotonic seconds.
+        """
+        request = self.spool.request_file
         receiver = self._receiver
-        poll(
-            lambda: request.exists() or (receiver and (receiver.child.poll() is not None or self._disk_is_full())),
-            seconds=_RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic(),
-            interval=_IDLE_POLL_SECONDS,
-        )
-        if requested := request.exists():
+
+        def is_due_early() -> bool:
+            if request.exists():
+                return True
+            return receiver is not None and (receiver.has_exited() or self._disk_is_full())
+
+        seconds = _RETRY_SECONDS if failed else since + BATCH_SECONDS - time.monotonic()
+        poll(is_due_early, seconds=seconds, interval=_IDLE_POLL_SECONDS)
+
+        requested = request.exists()
+        if requested:
             request.unlink()
         return requested
 
-    def _disk_is_full(self) -> bool:
-        return shutil.disk_usage(self.spool.directory).free < _MIN_FREE_BYTES
+    def _receive_and_store(self, started: datetime, *, even_if_idle: bool) -> bool:
+        try:
+            receiver = self._running_receiver(started)
+            self._take_mark(receiver, started)
 
-    def _receive(self, started: datetime) -> _Receiver:
-        """Write a mark, and wait briefly for it to arrive."""
-        if self._receiver and self._disk_is_full():
+            if even_if_idle or receiver.must_store or receiver.idle_batches >= IDLE_BATCHES:
+                return self._store(receiver)
+        except (SourceFailed, PreflightFailed):
             self.close()
-        receiver = self._receiver = self._receiver or self._connect(started)
+            self.spool.drain()
+            raise
+
+        return True
+
+    def _running_receiver(self, started: datetime) -> _Receiver:
+        if self._receiver and self._disk_is_full():
+            _log.info("reconnecting to %s to empty its spool: the disk is nearly full", self._stream.name)
+            self.close()
+
+        if self._receiver is None:
+            self._receiver = self._connect(started)
+
+        if self._receiver.has_exited():
+            raise self._explain_stop(self._receiver)
+        return self._receiver
+
+    def _take_mark(self, receiver: _Receiver, started: datetime) -> None:
+        """Take a mark, wait briefly for its WAL to arrive, and update the receiver's position."""
         primary = receiver.primary
         last = receiver.newest
-        if receiver.child.poll() is not None:
-            raise self._explain_stop(receiver)
+
         with primary.session() as session:
             primary.drop_slot_if_unsafe(session)
+
             mark = primary.mark(session)
             if mark.identity != last.identity or mark.successor > last.successor:
                 raise SourceFailed(f"{self._stream.name}: another server has become the primary", transient=True)
-            receiver.heartbeats.close()  # they start again from the server's clock
+
+            # Heartbeats count on from one reading of the server's clock. A restart gives them a fresh one.
+            receiver.heartbeats.close()
             receiver.heartbeats.enter_context(primary.heartbeats(session, receiver.record_heartbeat))
+
             position = poll(
                 lambda: primary.received_lsn(session),
-                until=lambda lsn: (lsn or 0) > mark.lsn or receiver.child.poll() is not None,
+                until=lambda lsn: (lsn or 0) > mark.lsn or receiver.has_exited(),
                 seconds=_CONFIRM_SECONDS,
                 interval=_POLL_SECONDS,
             )
-        if position is None or receiver.child.poll() is not None:
+
+        if position is None or receiver.has_exited():
             raise self._explain_stop(receiver)
         receiver.add_mark(started, mark)
+
+        # Each mark writes WAL, so even the position of an idle server must advance.
         if position != receiver.position:
             receiver.position = position
             receiver.advanced_at = time.monotonic()
         elif time.monotonic() - receiver.advanced_at > _STALL_SECONDS:
             raise SourceFailed(f"{self._stream.name}: no WAL has arrived for {_STALL_SECONDS:.0f} s", transient=True)
-        return receiver
+
+    def _store(self, receiver: _Receiver) -> bool:
+        """Store what has arrived, and return whether that reaches a pending mark."""
+        arrived = [pending for pending in receiver.pending if pending.mark.lsn < receiver.position]
+
+        try:
+            receiver.chain.store(thin_marks(pending.mark for pending in receiver.pending))
+        except WalDiverged:
+            self._diverged_chain = receiver.chain.name
+            raise
+
+        del receiver.pending[: len(arrived)]
+        receiver.must_store = bool(receiver.pending)
+        receiver.idle_batches = 0
+        if not arrived:
+            return False
+
+        newest = arrived[-1]
+        self.spool.last_attempt.write(BatchAttempt(started=newest.started, chain=receiver.chain.name, mark=newest.mark))
+        return True
 
     def _explain_stop(self, receiver: _Receiver) -> SourceFailed:
+        """Return the error for a receiver that has stopped. If a gap is the reason, also end its chain."""
         name = self._stream.name
         reason = process.tail(receiver.stderr.text()) or "it is not connected to the primary"
+
         if _SEGMENT_REMOVED.search(reason) and marks_of(receiver.chain.records):
-            self._broken_chain = receiver.chain.name
+            self._chain_with_gap = receiver.chain.name
             return SourceInterrupted(f"{name}: the server has removed WAL that was not archived: there is a gap")
+
         hint = "this is normal during a restart or failover; if it lasts: drkit check"
         return SourceFailed(f"{name}: pg_receivewal stopped: {reason}", hint, transient=True)
 
     def _connect(self, started: datetime) -> _Receiver:
+        """Store what an earlier receiver has left, and start a new one on the current primary."""
         self.close()
-        self._archive.signer()
+        self._archive.signer()  # without a signing key, this fails before a slot is created
+
         primary = self._connection.enter_context(self._stream.connect())
         if self._archive.config.is_in_pod:
             primary = replace(primary, heartbeat_seconds=_POD_HEARTBEAT_SECONDS)
         with primary.session() as session:
             acknowledged = primary.create_slot(session)
+
         self.spool.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.spool.drain()
-        if self._disk_is_full():  # only now, so that an unsafe slot is dropped all the same
+
+        # This comes after create_slot, which must drop an unsafe slot even if this machine's disk is full.
+        if self._disk_is_full():
             raise PreflightFailed(f"cannot receive WAL: the disk of {self.spool.directory} is full", "free some space")
+
         records = self._archive.read().streams.get(self._stream.name, [])
         if not records:
             with self._archive.lock():
                 self._archive.vaults[WAL].create()
+
         with primary.session() as session:
             _require_free_slot(primary, session)
             chain, mark = self._prepare_chain(records, primary.mark(session), acknowledged)
+
             options = (f"--directory={chain.directory}", f"--slot={primary.slot}", "--synchronous", "--no-loop")
             child = primary.start(session, "pg_receivewal", *options)
             self._connection.callback(process.stop, child)
+
         assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        stderr = process.TailReader(child.stderr)
-        pending = [(started, mark)]
-        receiver = _Receiver(primary=primary, child=child, stderr=stderr, chain=chain, newest=mark, pending=pending)
+        receiver = _Receiver(
+            primary=primary,
+            child=child,
+            stderr=process.TailReader(child.stderr),
+            chain=chain,
+            newest=mark,
+            pending=[_PendingMark(started, mark)],
+        )
         self._connection.enter_context(receiver.heartbeats)
         return receiver
 
-    def _prepare_chain(self, records: list[ArchiveRecord], mark: WalMark, acknowledged: int) -> tuple[ChainSpool, WalMark]:
-        """Continue the newest chain or start one. An empty partial segment tells pg_receivewal where to begin."""
-        starts = {record.marks[0].time: record.chain for record in records if record.marks}
-        chain = self.spool.chain(starts[max(starts)] if starts else "none", records)
-        earlier = marks_of(chain.records)
-        segment = None
-        if earlier and not is_own_restore(earlier[-1], mark):
-            mark = mark.replace(diverged=chain.name == self._diverged_chain)
-            if reason := find_divergence(earlier, mark):
-                self._archive.reporter.warn(f"{self._stream.name}: {reason}; a new chain starts; see: drkit status")
-            elif chain.name != self._broken_chain:
-                segment = resume_segment(StoredSegments(chain.records), earlier[-1], mark, acknowledged)
-                has_lost_slot = not acknowledged and mark.timeline == earlier[-1].timeline
-                mark = mark.replace(lost_slots=earlier[-1].lost_slots + has_lost_slot)
-        if segment is None:
-            chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), ())
+    def _prepare_chain(
+        self, records: list[ArchiveRecord], mark: WalMark, acknowledged: int
+    ) -> tuple[ChainSpool, WalMark]:
+        """Create the directory of the newest chain, or of a new one. Return it with the connection's first mark."""
+        chain = self._newest_chain(records)
+        segment: str | None = None
+        if chain is not None:
+            segment, mark = self._try_to_continue(chain, mark, acknowledged)
+
+        if chain is None or segment is None:
+            chain = self.spool.chain(archive_names.new_point_id(datetime.now(UTC)), records=())
+            segment = mark.segment_name(mark.floor // mark.segment_bytes)
+            _log.info("starting chain %s of %s: there is none to continue", chain.name, self._stream.name)
+        else:
+            _log.info("continuing chain %s of %s at segment %s", chain.name, self._stream.name, segment)
+
         chain.directory.mkdir(mode=0o700, parents=True)
         chain.newest_mark.write(mark)
-        name = segment or mark.segment_name(mark.floor // mark.segment_bytes)
-        (chain.directory / (name + PARTIAL_SUFFIX)).touch(mode=0o600)
+
+        # An empty partial segment tells pg_receivewal where to begin.
+        (chain.directory / (segment + PARTIAL_SUFFIX)).touch(mode=0o600)
         return chain, mark
+
+    def _newest_chain(self, records: list[ArchiveRecord]) -> ChainSpool | None:
+        """Return the newest chain by the times of the marks, or None if no chain has a mark."""
+        chains_by_time = {record.marks[0].time: record.chain for record in records if record.marks}
+        if not chains_by_time:
+            return None
+
+        return self.spool.chain(chains_by_time[max(chains_by_time)], records)
+
+    def _try_to_continue(self, chain: ChainSpool, mark: WalMark, acknowledged: int) -> tuple[str | None, WalMark]:
+        """Compare a chain with the first mark of a connection.
+
+        Args:
+            acknowledged: the position of the replication slot, or 0 if the slot had to be created.
+
+        Returns:
+            The segment at which the chain continues, or None if it cannot. Then the mark, with ``diverged`` and
+            ``lost_slots`` set to what the comparison has found.
+        """
+        earlier = marks_of(chain.records)
+        last = earlier[-1]
+        if is_own_restore(last, mark):
+            _log.info("ending chain %s: drkit has restored %s since", chain.name, self._stream.name)
+            return None, mark
+
+        mark = mark.replace(diverged=chain.name == self._diverged_chain)
+        if reason := find_divergence(earlier, mark):
+            self._archive.reporter.warn(f"{self._stream.name}: {reason}; a new chain starts; see: drkit status")
+            return None, mark
+
+        if chain.name == self._chain_with_gap:
+            return None, mark
+
+        # After a failover, a missing slot is normal: a standby does not inherit it.
+        lost_slots = last.lost_slots
+        if not acknowledged and mark.timeline == last.timeline:
+            lost_slots += 1
+
+        segment = resume_segment(StoredSegments(chain.records), last, mark, acknowledged)
+        return segment, mark.replace(lost_slots=lost_slots)
+
+    def _disk_is_full(self) -> bool:
+        return shutil.disk_usage(self.spool.directory).free < _MIN_FREE_BYTES
 
 
 def resume_segment(stored: StoredSegments, last: WalMark, current: WalMark, acknowledged: int) -> str | None:
-    """Return the segment with which a server continues a chain, or None if the chain is ahead of the server.
+    """Return the name of the segment with which a server continues a chain, or None if the chain is ahead of it.
 
-    Some stored WAL is received again: only a comparison reveals a server that was rolled back and has caught up.
-    That is not needed if the slot's position, ``acknowledged``, shows that this server has sent all of it.
+    The segment with the last stored byte is received again, because only a comparison reveals a server that was rolled
+    back and has caught up. That is not needed if the slot shows that this server has sent all of the stored WAL.
+
+    Args:
+        last: the chain's last mark.
+        current: a mark that was just taken from the server.
+        acknowledged: the position of the replication slot, or 0 if the slot had to be created.
     """
     end = stored.end_from(last.segment, last)
-    fork = dict(current.history).get(last.timeline)
-    if fork is None and end > current.lsn:
+    fork = current.fork_from(last.timeline)
+
+    if fork is not None:
+        # drkit may have received WAL that never reached the standby that was promoted.
+        position = min(end, fork or end) - 1
+    elif end > current.lsn:
         return None
-    # drkit may have received WAL that never reached the standby that was promoted.
-    position = end if fork is None and acknowledged == end else min(end, fork or end) - 1
+    elif acknowledged == end:
+        position = end
+    else:
+        position = end - 1
+
     return last.segment_name(position // last.segment_bytes)
 
 
-def as_stream_error(stream: WalStream, error: Exception) -> DrkitError:
-    """Turn any error into one of this stream, because one server must not be able to stop the others."""
-    return error if isinstance(error, DrkitError) else SourceFailed(f"{stream.name}: unexpected: {error!r:.300}")
-
-
 def _require_free_slot(primary: WalPrimary, session: Connection) -> None:
-    if not poll(lambda: primary.received_lsn(session) is None, seconds=_CONFIRM_SECONDS, interval=_POLL_SECONDS):
+    is_free = poll(lambda: primary.received_lsn(session) is None, seconds=_CONFIRM_SECONDS, interval=_POLL_SECONDS)
+    if not is_free:
         raise SourceFailed(
             f"{primary.label}: another client is using the replication slot {primary.slot}",
             "run this command on the machine and as the user of drkit schedule run",
@@ -281,97 +501,150 @@ def _require_free_slot(primary: WalPrimary, session: Connection) -> None:
         )
 
 
-def archive_now(archive: WalArchive, stream: WalStream) -> tuple[str, WalMark]:
-    """Store all WAL up to now, and return its chain and mark."""
+class StoredWal(NamedTuple):
+    """The mark up to which the vault has a stream's WAL, and the name of its chain."""
 
-    def store() -> None:
-        with closing(WalArchiver(archive, stream)) as archiver:
-            while not archiver.store_batch():
-                process.check_interrupt()
-
-    status = _run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
-    if status.mark is None:  # the owner may just have noticed a failover; it reconnects for the next batch
-        status = _run_or_request(WalSpool(archive, stream.name), store, seconds=3600)
-    if status.mark is None:
-        raise SourceFailed(status.error, status.hint, transient=True)
-    return status.chain, status.mark
+    chain: str
+    mark: WalMark
 
 
-def _run_or_request(spool: WalSpool, work: Callable[[], None], *, seconds: float) -> BatchAttempt:
-    """Run ``work`` as the spool's owner, or else have the owner attempt a batch. Return the status afterwards."""
+def archive_now(archive: WalArchive, stream: WalStream) -> StoredWal:
+    """Store all WAL up to now, whether or not the archiving service is running.
+
+    Raises:
+        DrkitError: the batch failed, or the service did not store it within an hour.
+    """
+    attempt = _store_or_request_batch(archive, stream)
+    if attempt.mark is None:
+        # The spool's owner may just have noticed a failover. It reconnects for the next batch.
+        attempt = _store_or_request_batch(archive, stream)
+
+    if attempt.mark is None:
+        raise SourceFailed(attempt.error, attempt.hint, transient=True)
+    return StoredWal(attempt.chain, attempt.mark)
+
+
+def _store_or_request_batch(archive: WalArchive, stream: WalStream) -> BatchAttempt:
+    """Store a batch as the spool's owner, or else have the owner attempt one. If that owner exits, take over."""
+    spool = WalSpool(archive, stream.name)
     since = datetime.now(UTC)
     requested = False
 
     def outcome() -> BatchAttempt | None:
         nonlocal requested
         with suppress(ClusterBusy), spool.lock():
-            work()
+            _store_as_owner(archive, stream)
             return spool.last_attempt.read()
-        if not requested:
-            (spool.directory / "request").touch()
-            requested = True
-        last = spool.last_attempt.read()
-        return last if last.started and since <= last.started <= datetime.now(UTC) else None
 
-    if attempt := poll(outcome, seconds=seconds, interval=_POLL_SECONDS):
-        return attempt
-    raise SourceFailed(f"the WAL archiver stored nothing within {seconds:.0f} s", "see the log of drkit schedule run")
+        if not requested:
+            _log.info("requesting a batch of %s: a running archiver owns its spool", stream.name)
+            spool.request_file.touch()
+            requested = True
+
+        # A batch that started before this call may not have the newest commits.
+        last = spool.last_attempt.read()
+        is_new = last.started is not None and since <= last.started <= datetime.now(UTC)
+        return last if is_new else None
+
+    attempt = poll(outcome, seconds=_REQUEST_SECONDS, interval=_POLL_SECONDS)
+    if attempt is None:
+        message = f"the WAL archiver stored nothing within {_REQUEST_SECONDS} s"
+        raise SourceFailed(message, "see the log of drkit schedule run")
+    return attempt
+
+
+def _store_as_owner(archive: WalArchive, stream: WalStream) -> None:
+    with closing(WalArchiver(archive, stream)) as archiver:
+        while not archiver.store_batch():
+            process.check_interrupt()
 
 
 def back_up_stream(archive: WalArchive, stream: WalStream) -> tuple[WalMark, ArchiveRecord | None]:
-    """Store the WAL up to now, and a base backup unless a recent one reaches that far.
+    """Store the WAL up to now, and a base backup unless a recent one can be recovered that far.
 
     Returns:
-        The newest mark that can be recovered, and the record of the new base backup.
+        The newest mark that can be recovered, and the record of the new base backup if one was taken.
     """
     directory = WalSpool(archive, stream.name).directory
-    with state.exclusive_lock("base", "a base backup", math.inf, ClusterBusy, lambda _: None, directory):
+
+    with state.exclusive_lock(
+        "base", "a base backup", wait=math.inf, make_error=ClusterBusy, on_wait=lambda _: None, shared=directory
+    ):
         with archive.reporter.task(f"archiving the WAL of {stream.name}"):
             chain, start = archive_now(archive, stream)
+
         now = datetime.now(UTC)
         windows = [window for window in archive.audit(now).windows if _leads_to(window, chain, start)]
-        if any(timedelta() <= now - window.record.created < BASE_INTERVAL for window in windows):
+        ages = [now - window.record.created for window in windows]
+        if any(timedelta(0) <= age < BASE_INTERVAL for age in ages):
+            _log.info("skipping the base backup of %s: a recent one reaches its newest WAL", stream.name)
             return start, None
-        manifests = directory / "manifests"
+
+        _log.info("taking a base backup of %s: no recent one reaches its newest WAL", stream.name)
         name = archive.new_name(WAL)
-        parent = _find_parent(archive, stream, windows, manifests)
-        try:
-            stored = _store_base(archive, stream, start, manifests / (parent or name), incremental=bool(parent))
-        except SourceFailed as error:
-            if not parent:
-                raise
-            archive.reporter.warn(f"taking a full base backup, because the incremental one failed: {error.message}")
-            parent = ""
-            stored = _store_base(archive, stream, start, manifests / name, incremental=False)
+        stored, parent = _store_incremental_or_full(archive, stream, start, windows, record_name=name)
+
+        # The backup is consistent only with the WAL that was written while it ran.
         end_chain, end = archive_now(archive, stream)
-        if (end_chain, end.timeline) != (chain, start.timeline):
+        if end_chain != chain or end.timeline != start.timeline:
             raise SourceFailed(f"{stream.name}: a failover or a gap interrupted the base backup", transient=True)
-        vault = stream.entries[0].vaults[0]
-        base = BaseBackup(vault=vault, archive=stored.archive.name, start=start, end=end, parent=parent)
+
         record = ArchiveRecord(
-            name=name, stream=stream.name, chain=chain, created=now, size=stored.size, sha256=stored.sha256, base=base
+            name=name,
+            stream=stream.name,
+            chain=chain,
+            created=now,
+            size=stored.size,
+            sha256=stored.sha256,
+            base=BaseBackup(vault=stream.base_vault, archive=stored.archive.name, start=start, end=end, parent=parent),
         )
         archive.store(record)
         return end, record
 
 
 def _leads_to(window: RecoveryWindow, chain: str, mark: WalMark) -> bool:
-    """Require a new base backup after a failover that discarded WAL: the WAL before it could not be compared."""
-    if (window.record.chain, window.timeline) != (chain, mark.timeline) or window.marks[-1].lsn < mark.lsn:
+    """Return whether a window's base backup can be relied on for a recovery to a mark of a chain."""
+    is_same_timeline = window.record.chain == chain and window.timeline == mark.timeline
+    if not is_same_timeline or window.marks[-1].lsn < mark.lsn:
         return False
+
     if window.base.start.lost_slots != mark.lost_slots:
         return False
-    timelines = range(window.base.end.timeline, mark.timeline)
-    return all(mark.includes(old) for record in window.records for old in record.marks if old.timeline in timelines)
+
+    # If a failover has discarded stored WAL, the WAL before it could not be compared with the new primary's.
+    ended_timelines = range(window.base.end.timeline, mark.timeline)
+    stored_marks = (stored for record in window.records for stored in record.marks)
+    return all(mark.includes(stored) for stored in stored_marks if stored.timeline in ended_timelines)
+
+
+def _store_incremental_or_full(
+    archive: WalArchive, stream: WalStream, start: WalMark, windows: list[RecoveryWindow], *, record_name: str
+) -> tuple[StoredArchive, str]:
+    """Return the stored base backup, and the name of its parent's record. That name is empty for a full backup."""
+    # This directory has the manifest of the last full backup, under the name of its record.
+    manifests = WalSpool(archive, stream.name).directory / "manifests"
+
+    if parent := _find_parent(archive, stream, windows, manifests):
+        _log.info("making the base backup of %s incremental: it can build on %s", stream.name, parent)
+        try:
+            return _store_base(archive, stream, start, manifests / parent, incremental=True), parent
+        except SourceFailed as error:
+            archive.reporter.warn(f"taking a full base backup, because the incremental one failed: {error.message}")
+
+    return _store_base(archive, stream, start, manifests / record_name, incremental=False), ""
 
 
 def _find_parent(archive: WalArchive, stream: WalStream, windows: list[RecoveryWindow], manifests: Path) -> str:
-    """Return the full backup on which an incremental one can build, if any."""
+    """Return the record name of the full backup on which an incremental one can build, or an empty string."""
     max_age = min(_FULL_INTERVAL, timedelta(days=archive.days))
+
     for window in windows:
-        if (manifests / window.record.name).exists() and datetime.now(UTC) - window.record.created < max_age:
+        has_manifest = (manifests / window.record.name).exists()
+        if has_manifest and datetime.now(UTC) - window.record.created < max_age:
             with stream.connect() as primary, primary.session() as session:
-                return window.record.name if session.execute(_SUMMARIZE_WAL_QUERY).rowcount else ""
+                summarizes_wal = bool(session.execute(_SUMMARIZE_WAL_QUERY).rowcount)
+            return window.record.name if summarizes_wal else ""
+
     return ""
 
 
@@ -379,77 +652,46 @@ def _store_base(
     archive: WalArchive, stream: WalStream, start: WalMark, manifest: Path, *, incremental: bool
 ) -> StoredArchive:
     """Stream ``pg_basebackup`` to the vault. A full backup writes ``manifest``, and an incremental one reads it."""
-    vault = stream.entries[0].vaults[0]
     options = ["--pgdata=-", "--format=tar", "--wal-method=none", "--checkpoint=fast", "--label=drkit"]
-    options += [f"--incremental={manifest}"] if incremental else []
+    if incremental:
+        options.append(f"--incremental={manifest}")
 
-    def copy_and_save_manifest(write: Callable[[bytes], None]) -> dict[str, Any]:
-        try:
-            for entry, content in read_tar(TeeReader(PipeReader(running.fileno()), write)):
-                if entry.name == "backup_manifest" and not incremental:
-                    shutil.rmtree(manifest.parent, ignore_errors=True)
-                    state.write_durably(manifest, content.read_all(_MAX_MANIFEST_BYTES).decode())
-        except Exception:
-            running.abort()  # it would block on its output
-            raise
-        return {}
-
-    with archive.lock(vault), stream.connect() as primary, archive.reporter.task(f"base backup {stream.name}") as task:
+    with (
+        archive.lock(stream.base_vault),
+        stream.connect() as primary,
+        archive.reporter.task(f"base backup {stream.name}") as task,
+    ):
         with primary.session() as session:
             if primary.identify(session) != start.identity:
                 raise SourceFailed(f"{stream.name}: a failover interrupted the base backup", transient=True)
             child = primary.start(session, "pg_basebackup", *options)
+
         try:
-            running = LocalDumpProcess(child, stream.name, "pg_basebackup")
-            with background_stream(copy_and_save_manifest, running.abort, running.finish) as output:
+            program = LocalDumpProcess(child, stream.name, "pg_basebackup")
+            forward = partial(_forward_tar, program, save_manifest_to=None if incremental else manifest)
+
+            with background_stream(forward, stop=program.abort, finish=program.finish) as output:
                 name = archive.new_name("base")
-                store = archive.vaults[vault].store
-                watchdog = Watchdog(archive.config.stall_timeout)  # all dumps wait for this vault
-                return watchdog.run_here(lambda: store(name, output, file_name="base.tar", progress=task.update))
+                vault = archive.vaults[stream.base_vault]
+
+                # A stalled backup must end, because all dumps wait for the lock of this vault.
+                watchdog = Watchdog(archive.config.stall_timeout)
+                return watchdog.run_here(lambda: vault.store(name, output, file_name="base.tar", progress=task.update))
         finally:
             process.stop(child)
 
 
-def archiver_loops(archive: WalArchive) -> list[Callable[[], NoReturn]]:
-    """Return the loops that archive all streams. They end only if a key has changed."""
-    streams = configured_streams(archive.config)
-    return [partial(loop, archive, stream) for stream in streams for loop in (_archive_loop, _base_backup_loop)]
+def _forward_tar(
+    program: LocalDumpProcess, write: Callable[[bytes], None], *, save_manifest_to: Path | None
+) -> dict[str, Any]:
+    """Pass the output of ``pg_basebackup`` to ``write``. A saved manifest replaces all others in its directory."""
+    try:
+        for entry, content in read_tar(TeeReader(PipeReader(program.fileno()), write)):
+            if entry.name == "backup_manifest" and save_manifest_to is not None:
+                shutil.rmtree(save_manifest_to.parent, ignore_errors=True)
+                state.write_durably(save_manifest_to, content.read_all(_MAX_MANIFEST_BYTES).decode())
+    except Exception:
+        program.abort()  # it would block on its output
+        raise
 
-
-def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    last_error = ""
-    requested = False
-    with closing(WalArchiver(archive, stream)) as archiver, archiver.spool.lock(math.inf):
-        while True:
-            started = time.monotonic()
-            message = ""
-            try:
-                if not archiver.store_batch(even_if_idle=requested or bool(last_error)):
-                    continue
-            except WrongKey:
-                raise  # a new process reads the rotated passphrase
-            except Exception as error:  # noqa: BLE001 - see as_stream_error
-                message = as_stream_error(stream, error).message_with_hint
-            if message and message != last_error:
-                archive.reporter.warn(f"WAL archiving failed: {message}")
-            elif last_error and not message:
-                archive.reporter.note(f"{stream.name}: WAL archiving has resumed")
-            last_error = message
-            requested = archiver.wait(started, failed=bool(message))
-
-
-def _base_backup_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
-    """Take a base backup as soon as a gap, a failover or a lost slot has left the new WAL without one."""
-    spool = WalSpool(archive, stream.name)
-    covered = ("", 0, 0)
-    while True:
-        status = spool.last_attempt.read()
-        current = (status.chain, status.mark.timeline, status.mark.lost_slots) if status.mark else covered
-        try:
-            if current != covered:
-                back_up_stream(archive, stream)
-                covered = current
-        except Exception as error:  # noqa: BLE001 - see as_stream_error
-            archive.reporter.warn(f"the base backup failed: {as_stream_error(stream, error).message}")
-            process.pause(_BASE_RETRY_SECONDS)
-        process.pause(1.0)
+    return {}

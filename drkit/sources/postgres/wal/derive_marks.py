@@ -1,4 +1,14 @@
-"""Marks from the WAL itself. Disasters happen between the marks that the archiver writes."""
+"""Marks from the WAL itself, because disasters happen between the marks that the archiver takes from the server.
+
+A mark ties a time to a position in the WAL; see ``marks.py``. These are derived:
+
+- At the last commit of each timeline, so that all received commits of a lost server can be recovered.
+- At each promotion, which is the first recoverable time of the new timeline.
+- Before and after each ``DROP DATABASE``, so that drkit can offer the database's last state.
+
+A derived mark has one exact position, so its ``floor`` equals its ``lsn``. What the WAL does not show, such as the
+server's settings, comes from the mark before it.
+"""
 
 from __future__ import annotations
 
@@ -7,97 +17,151 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from pathlib import Path
+from typing import NamedTuple
 
-from drkit.sources.postgres.wal.format import WalRecord, WalReader
+from drkit.sources.postgres.wal.format import WalReader, WalRecord
 from drkit.sources.postgres.wal.marks import UNLISTED, WalMark
 from drkit.sources.postgres.wal.replication import MAX_SKEW_SECONDS, Heartbeat
 
+# Limits for one scan of the WAL, which is untrusted.
 _MAX_DROPS = 20
 _MAX_OPEN_TRANSACTIONS = 100_000
 
 
+class _Instant(NamedTuple):
+    lsn: int
+    time: datetime
+
+
 @dataclass(frozen=True)
 class ReceivedWal:
-    """Segments with their sizes, and the newest mark and heartbeat of their server, which they may not reach yet."""
+    """The segments in a spool, and the latest news of their PostgreSQL server, which they may not reach yet."""
 
     directory: Path
     sizes: Mapping[str, int]
+    """How many bytes of each segment have arrived, by name."""
     newest: WalMark
     heartbeat: Heartbeat | None
 
     def reaches(self, mark: WalMark) -> bool:
-        """Return whether something after the mark has arrived. The bytes just before it may be zeros."""
+        """Return whether all WAL up to a mark has arrived.
+
+        Only a byte after the mark proves that. Those just before it may be zeros, which look like unwritten space.
+        """
         segment, offset = divmod(mark.lsn, mark.segment_bytes)
         return self.sizes.get(mark.segment_name(segment), 0) > offset
 
-    def derive_marks(self, known: Sequence[WalMark]) -> list[WalMark]:
-        """Return the marks between and after the known ones, which are sorted."""
+    def derive_marks(self, existing: Sequence[WalMark]) -> list[WalMark]:
+        """Return the marks between and after the existing ones. These must be sorted, and there must be one."""
+        ancestors = dict(self.newest.history)
         derived: list[WalMark] = []
-        previous = known[0]
-        for timeline in (*dict(self.newest.history), self.newest.timeline):
-            marks = [mark for mark in known if mark.timeline == timeline]
-            if timeline > known[0].timeline and (promotion := self._find_promotion(previous, timeline)):
-                derived.append(promotion)
-                marks.insert(0, promotion)
+        previous = existing[0]
+
+        for timeline in (*ancestors, self.newest.timeline):
+            marks = [mark for mark in existing if mark.timeline == timeline]
+
+            if timeline > existing[0].timeline:
+                promotion = self._find_promotion(previous, timeline)
+                if promotion:
+                    derived.append(promotion)
+                    marks.insert(0, promotion)
+
             for mark, following in zip_longest(marks, marks[1:]):
-                if following is None or set(mark.databases.values()) - {0, *following.databases.values()}:
-                    found = list(self._scan(mark, following))
-                    derived += found
-                    previous = [mark, *found][-1]
+                if following is None or _is_database_dropped(mark, following):
+                    scanned = list(self._scan(mark, following))
+                    derived += scanned
+                    previous = scanned[-1] if scanned else mark
+
         return derived
 
-    def _entries(self, history: WalMark, position: int) -> Iterator[tuple[WalRecord, datetime | None]]:
-        first = min(map(history.segment_number, self.sizes), default=0) * history.segment_bytes
-        latest = datetime.now(UTC) + timedelta(seconds=MAX_SKEW_SECONDS)
-        for entry in WalReader(self.directory, self.sizes, history).entries(max(position, first)):
-            time = entry.time
-            if time and not entry.is_intact:
-                return
-            yield entry, time if time and time <= latest else None
-
     def _find_promotion(self, previous: WalMark, timeline: int) -> WalMark | None:
-        history = self.newest.on_timeline(timeline)
-        for entry, time in self._entries(history, history.history[-1][1]):
-            if time:
-                mark = previous.replace(timeline=timeline, history=history.history, floor=entry.end, lsn=entry.end)
-                if mark.includes(previous):
-                    return mark.replace(time=max(time, previous.time))
-                return mark.replace(time=time, xid=0, commits=None, databases={UNLISTED: 0})
+        """Return a mark at a timeline's first record with a time, or None if none has arrived."""
+        promoted = self.newest.on_timeline(timeline)
+        _, fork = promoted.history[-1]
+
+        for record, time in self._read_records(promoted, fork):
+            if not time:
+                continue
+
+            mark = previous.replace(timeline=timeline, history=promoted.history, floor=record.end, lsn=record.end)
+            if mark.includes(previous):
+                return mark.replace(time=max(time, previous.time))
+
+            # The failover has discarded the previous mark, so its transactions and databases may not exist here.
+            return mark.replace(time=time, xid=0, commits=None, databases={UNLISTED: 0})
+
         return None
 
     def _scan(self, start: WalMark, following: WalMark | None) -> Iterator[WalMark]:
-        """Yield a mark before and after each ``DROP DATABASE``, and without a following mark one at the end."""
-        last = (start.lsn, start.time)
+        """Yield a mark before each ``DROP DATABASE``, and at the first commit after a database is created or dropped.
+
+        Without a following mark, also yield one at the last commit. A shutdown or promotion counts as a commit.
+        """
         position = start.lsn
+        last_commit = _Instant(start.lsn, start.time)
+        before_transaction: dict[int, _Instant] = {}  # by xid: the last commit before its first record
+
         databases = start.databases
+        databases_at_last_commit = start.databases
         drops = 0
-        began: dict[int, tuple[int, datetime]] = {}
 
-        def mark_at(lsn: int, time: datetime) -> WalMark:
-            return start.replace(floor=lsn, lsn=lsn, time=time, databases=databases)
-
-        for entry, time in self._entries(start, start.lsn):
-            if following and entry.end > following.floor:
+        for record, time in self._read_records(start, start.lsn):
+            if following and record.end > following.floor:
                 return
-            position = entry.end
-            if len(began) > _MAX_OPEN_TRANSACTIONS:
-                began.clear()
-            before = began.setdefault(entry.xid, last)
-            if time:
-                last = entry.end, max(time, last[1])
-                del began[entry.xid]
-                if databases != start.databases:
-                    yield (start := mark_at(*last))
-            elif (oid := entry.database) and oid not in databases.values():
-                databases = {**databases, UNLISTED: 0}
-            elif oid and (drops := drops + 1) <= _MAX_DROPS:
-                yield mark_at(*before)  # the transaction makes the database unusable long before it commits
-                databases = {name: other for name, other in databases.items() if other != oid}
-        if following is None:
-            yield mark_at(last[0], self._quiet_until(start, position, last[1])).replace(databases=start.databases)
+            position = record.end
 
-    def _quiet_until(self, history: WalMark, end: int, last_commit: datetime) -> datetime:
-        """Return the last time at which the server is known to have had no WAL after ``end``."""
-        if self.heartbeat and history.timeline == self.newest.timeline and self.heartbeat.lsn <= end:
+            if len(before_transaction) > _MAX_OPEN_TRANSACTIONS:
+                before_transaction.clear()
+            before_transaction.setdefault(record.xid, last_commit)
+
+            if time:
+                last_commit = _Instant(record.end, max(time, last_commit.time))
+                del before_transaction[record.xid]
+                if databases != databases_at_last_commit:
+                    databases_at_last_commit = databases
+                    yield _move_mark(start, last_commit, databases)
+                continue
+
+            oid = record.database
+            if oid and oid not in databases.values():
+                # The database is new, and the record does not have its name.
+                databases = {**databases, UNLISTED: 0}
+            elif oid and drops < _MAX_DROPS:
+                # The database is dropped. The transaction makes it unusable long before it commits.
+                drops += 1
+                yield _move_mark(start, before_transaction[record.xid], databases)
+                databases = {name: other for name, other in databases.items() if other != oid}
+
+        if following is None:
+            quiet_until = self._quiet_until(start.timeline, position, last_commit.time)
+            yield _move_mark(start, _Instant(last_commit.lsn, quiet_until), databases_at_last_commit)
+
+    def _read_records(self, history: WalMark, position: int) -> Iterator[tuple[WalRecord, datetime | None]]:
+        """Yield the spool's records from a position on, each with its time if it has a plausible one."""
+        first_segment = min(map(history.segment_number, self.sizes), default=0)
+        start = max(position, first_segment * history.segment_bytes)
+        latest_plausible = datetime.now(UTC) + timedelta(seconds=MAX_SKEW_SECONDS)
+
+        for record in WalReader(self.directory, self.sizes, history).records(start):
+            time = record.time
+            if time and not record.is_intact:  # a commit that has arrived only in part must not become a mark
+                return
+
+            if time and time > latest_plausible:
+                time = None
+            yield record, time
+
+    def _quiet_until(self, timeline: int, end: int, last_commit: datetime) -> datetime:
+        """Return the last time at which the server is known to have had no WAL after the position ``end``."""
+        if self.heartbeat and timeline == self.newest.timeline and self.heartbeat.lsn <= end:
             return max(last_commit, self.heartbeat.time)
         return last_commit
+
+
+def _is_database_dropped(earlier: WalMark, later: WalMark) -> bool:
+    listed_oids = set(earlier.databases.values()) - {0}  # 0 is the OID of UNLISTED
+    return not listed_oids.issubset(later.databases.values())
+
+
+def _move_mark(mark: WalMark, instant: _Instant, databases: dict[str, int]) -> WalMark:
+    return mark.replace(floor=instant.lsn, lsn=instant.lsn, time=instant.time, databases=databases)

@@ -1,4 +1,8 @@
-"""Drop drkit's replication slot when a server is no longer archived. It would retain WAL up to its limit for good."""
+"""Drop drkit's replication slot when a PostgreSQL server is no longer archived.
+
+An abandoned slot would make the server retain WAL up to its limit for good. ``drkit.yaml`` may no longer name the
+server by then, so this machine records one entry of each stream, with which it can still connect.
+"""
 
 from __future__ import annotations
 
@@ -26,36 +30,54 @@ def drop_slots(config: Config, reporter: Reporter, *, everything: bool) -> None:
     Raises:
         DrkitError: the slot of a configured stream could not be dropped. Other failures are warnings.
     """
-    path = state.state_dir() / WAL / f"{slug(config.cluster.name)}.slots.json"
-    file: StateFile[dict[str, Database]] = StateFile(path, dict[str, Database], default={})
     streams = configured_streams(config)
-    recorded = file.read()
-    remaining = {stream.name: stream.entries[0] for stream in streams}
-    current_entries = {source_of(entry): entry for entry in config.databases}
-    for name in recorded.keys() - remaining.keys():
-        entry = current_entries.get(source_of(recorded[name]), recorded[name])
-        try:
-            if not _drop(WalStream(config, name, (entry,)), reporter):
-                reporter.warn(f"{name}: the replication slot was not found; {_HINT}")
-        except DrkitError as error:
-            reporter.warn(f"{name}: cannot drop the replication slot: {error.message}; {_HINT}")
-            remaining |= {name: recorded[name]} if error.transient else {}
-    if remaining != recorded:
-        file.write(remaining)
-    for stream in streams if everything else ():
+    _drop_abandoned_slots(config, streams, reporter)
+    if not everything:
+        return
+
+    for stream in streams:
         try:
             archive_now(WalArchive(config, open_vaults(config), reporter), stream)
         except DrkitError as error:
             reporter.warn(f"{stream.name}: cannot archive the last WAL: {error.message}")
-        _drop(stream, reporter)
+
+        _drop_slot(stream, reporter)
 
 
-def _drop(stream: WalStream, reporter: Reporter) -> bool:
+def _drop_abandoned_slots(config: Config, streams: list[WalStream], reporter: Reporter) -> None:
+    path = state.state_dir() / WAL / f"{slug(config.cluster.name)}.slots.json"
+    file: StateFile[dict[str, Database]] = StateFile(path, dict[str, Database], default={})
+    recorded = file.read()
+
+    remaining = {stream.name: stream.entries[0] for stream in streams}
+    abandoned = recorded.keys() - remaining.keys()
+    current_entries = {source_of(entry): entry for entry in config.databases}
+
+    for name in abandoned:
+        # If only archiving was turned off, the configuration has a newer version of the entry.
+        entry = current_entries.get(source_of(recorded[name]), recorded[name])
+
+        try:
+            if not _drop_slot(WalStream(config, name, (entry,)), reporter):
+                reporter.warn(f"{name}: the replication slot was not found; {_HINT}")
+        except DrkitError as error:
+            reporter.warn(f"{name}: cannot drop the replication slot: {error.message}; {_HINT}")
+            if error.transient:  # the next call tries again
+                remaining[name] = recorded[name]
+
+    if remaining != recorded:
+        file.write(remaining)
+
+
+def _drop_slot(stream: WalStream, reporter: Reporter) -> bool:
     """Return False if the server has no such slot."""
     with stream.connect() as primary, primary.session() as session:
-        if not session.execute("select from pg_replication_slots where slot_name = %s", [primary.slot]).rowcount:
+        slots = session.execute("select from pg_replication_slots where slot_name = %s", [primary.slot])
+        if not slots.rowcount:
             return False
+
         if not primary.drop_slot(session):
             raise SourceFailed(f"{stream.name}: another client keeps using the slot {primary.slot}", transient=True)
+
     reporter.note(f"{stream.name}: dropped the replication slot {primary.slot}")
     return True

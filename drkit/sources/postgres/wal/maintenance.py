@@ -1,7 +1,14 @@
-"""The archived WAL as the commands see it: its backup, status, verification and retention."""
+"""The archived WAL as the commands see it: its backup, status, verification and retention.
+
+A *stream* is the WAL of one PostgreSQL server, and a *history* is what all streams have of one source.
+
+Retention keeps data whenever there is doubt. Nothing expires while the archive has damage that the user has not
+accepted, and a source keeps all of its streams while a change of its history is not accepted.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,19 +38,23 @@ from drkit.sources.postgres.wal.windows import ArchiveRecord, expired_records
 from drkit.vault.points import archive_names
 from drkit.vault.points.catalog import Catalog
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class ContinuousWal:
-    """The ``ContinuousArchive`` of PostgreSQL."""
+    """The ``ContinuousArchive`` of PostgreSQL. That protocol documents the methods."""
 
     archive: WalArchive
     name: str = WAL
 
     def back_up(self) -> dict[str, StreamBackup]:
-        results = {}
-        reporter = self.archive.reporter
-        if self.archive.config.is_remote_control:  # a slot has one client: the archiver in the cluster
+        if self.archive.config.is_remote_control:
+            _log.info("skipping the WAL: a slot has one client, which is the archiver in the cluster")
             return {}
+
+        reporter = self.archive.reporter
+        results = {}
         for stream in configured_streams(self.archive.config):
             try:
                 mark, base = back_up_stream(self.archive, stream)
@@ -54,9 +65,11 @@ class ContinuousWal:
             else:
                 reporter.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")
                 results[stream.name] = StreamBackup(until=mark.time, base_backup=base is not None)
-        with suppress(DrkitError):  # reported above
+
+        with suppress(DrkitError):  # a failure of the vault was reported above
             for change in self.changed_histories():
                 reporter.warn(f"{change.message}; a restore will ask which state to use; see: drkit status")
+
         return results
 
     def loops(self) -> Sequence[Callable[[], NoReturn]]:
@@ -81,31 +94,38 @@ class ContinuousWal:
         self.archive.accepted_damage.write({**self.archive.accepted_damage.read(), **damage})
 
     def changed_histories(self) -> Sequence[ChangedHistory]:
-        changes = [
-            (item.source, change) for item in _histories(self.archive, self.archive.read()) for change in item.changes
-        ]
-        result = []
-        for stream in dict.fromkeys(change.stream for _, change in changes):
-            own = {f"{source}: {change.message}": change.ended for source, change in changes if change.stream == stream}
-            name = self.archive.new_name(WAL)
-            now = datetime.now(UTC)
-            record = ArchiveRecord(name=name, stream=stream, chain="", created=now, accepts=max(own.values()))
-            result.append(ChangedHistory(stream, "; ".join(own), partial(self.archive.store, record)))
-        return result
+        # For each stream: the message of each change, and when the earlier history ended.
+        changes_by_stream: dict[str, dict[str, datetime]] = {}
+        for history in _configured_histories(self.archive, self.archive.read()):
+            for change in history.changes:
+                ends_by_message = changes_by_stream.setdefault(change.stream, {})
+                ends_by_message[f"{history.source}: {change.message}"] = change.ended
 
+        changed = []
+        for stream, ends_by_message in changes_by_stream.items():
+            acceptance = ArchiveRecord(
+                name=self.archive.new_name(WAL),
+                stream=stream,
+                chain="",
+                created=datetime.now(UTC),
+                accepts=max(ends_by_message.values()),
+            )
+            message = "; ".join(ends_by_message)
+            changed.append(ChangedHistory(stream, message, accept=partial(self.archive.store, acceptance)))
 
-def _histories(archive: WalArchive, listing: WalListing) -> list[SourceHistory]:
-    return [read_history(listing, source_of(entry)) for entry in archive.config.wal_databases]
+        return changed
 
 
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
-    """Return the status of each source with ``continuous: true``."""
+    """Return the status of each source with ``continuous: true``. An unreadable vault is a problem of each."""
     entries = archive.config.wal_databases
+
     try:
         listing = archive.audit(now)
     except DrkitError as error:
         sources = [source for entry in entries for source in source_names(entry)]
         return tuple(ContinuousStatus(source=source, problem=error.message) for source in sources)
+
     return tuple(status for entry in entries for status in _entry_status(archive, listing, entry, now))
 
 
@@ -113,34 +133,74 @@ def _entry_status(
     archive: WalArchive, listing: WalListing, entry: Database, now: datetime
 ) -> Iterator[ContinuousStatus]:
     history = read_history(listing, source_of(entry))
-    stream = history.periods[-1].stream if history.periods else history.source.removeprefix("database/")
-    lag = min((max(0, round((now - window.end).total_seconds())) for window in history.windows), default=None)
-    own = tuple(f"{name}:" for name in {stream, *history.streams})
-    problems = [text for name, text in listing.damage.items() if name in listing.untrusted or text.startswith(own)]
-    attempt = WalSpool(archive, stream).last_attempt.read()
-    is_behind = lag is None or lag > MAX_LAG_SECONDS
-    hint = "drkit runbook archives-missing" if problems else "drkit check"
-    if lag and is_behind:
-        problems.append(f"the archived WAL is {lag} s behind")
-    if is_behind or attempt.slot_dropped:
-        problems.append(attempt.error)
+    if history.periods:
+        stream = history.periods[-1].stream
+    else:
+        stream = history.source.removeprefix("database/")  # the name that a new stream gets
+
+    lag = _lag_seconds(history, now)
+    damage = _damage_of_streams(listing, {stream, *history.streams})
+    archiver_problems = _archiver_problems(WalSpool(archive, stream), lag)
+
+    if history.changes:
+        hint = "drkit runbook earlier-time"
+    elif damage:
+        hint = "drkit runbook archives-missing"
+    else:
+        hint = "drkit check"
+
     choice = choose_recovery(history, archive.config)
     for source in source_names(entry):
-        refusals = (*choice.losses, *predict_absence(history, choice, source))
+        refusals = [loss.message for loss in (*choice.losses, *predict_absence(history, choice, source))]
+        distinct_problems = dict.fromkeys([*refusals, *damage, *archiver_problems])
+
         yield ContinuousStatus(
             source=source,
             periods=tuple(recoverable_periods(history.windows)),
             lag_seconds=lag,
-            problem="; ".join(filter(None, dict.fromkeys([*(error.message for error in refusals), *problems]))),
-            hint="drkit runbook earlier-time" if history.changes else hint,
+            problem="; ".join(distinct_problems),
+            hint=hint,
         )
 
 
+def _lag_seconds(history: SourceHistory, now: datetime) -> int | None:
+    """Return the age of the newest recoverable state, or None if there is none."""
+    if not history.windows:
+        return None
+
+    age = now - max(window.end for window in history.windows)
+    return max(0, round(age.total_seconds()))
+
+
+def _damage_of_streams(listing: WalListing, streams: set[str]) -> list[str]:
+    """Return the messages about these streams, and about untrusted archives, which may belong to any stream."""
+    return [
+        problem.message
+        for name, problem in listing.problems.items()
+        if name in listing.untrusted or problem.stream in streams
+    ]
+
+
+def _archiver_problems(spool: WalSpool, lag: int | None) -> list[str]:
+    problems = []
+    is_behind = lag is None or lag > MAX_LAG_SECONDS
+    if is_behind and lag is not None:
+        problems.append(f"the archived WAL is {lag} s behind")
+
+    # A failed batch is normal during a restart, so it counts only once the archive is behind.
+    # A dropped slot counts at once.
+    attempt = spool.last_attempt.read()
+    if attempt.error and (is_behind or attempt.slot_dropped):
+        problems.append(attempt.error)
+
+    return problems
+
+
 def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> dict[str, list[str]]:
-    """Return the expired archives by vault, in the order in which to delete them.
+    """Return the names of the expired archives by vault. Delete them in the order of the result.
 
     Args:
-        update_state: record the recovery periods in the state directory.
+        update_state: note in the state directory how far the archives reach, so that a later deletion is noticed.
 
     Raises:
         VerificationFailed: archives are missing or forged.
@@ -151,29 +211,62 @@ def plan_pruning(archive: WalArchive, now: datetime, *, update_state: bool) -> d
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
             f"drkit runbook archives-missing; if you know the cause: drkit accept missing/{WAL}",
         )
-    cutoff = now - timedelta(days=archive.days)
-    # Until the user has decided, the history before a change may be the only good one.
-    undecided = {stream for history in _histories(archive, listing) if history.changes for stream in history.streams}
-    expired = []
-    for stream in listing.streams.keys() - undecided:
-        expired += expired_records(listing.streams[stream], archive.days, now)
+
+    expired = _find_expired(archive, listing, now)
     if update_state:
         archive.record_reach(listing.records)
-    # Incremental backups first, then full ones, then their WAL: an interruption leaves no record without its data.
-    expired.sort(key=lambda item: (item.base is None, not (item.base and item.base.parent)))
-    plan = {WAL: [item.name for item in expired]}
-    needed = {item.base.archive for item in listing.records if item.base and item.name not in plan[WAL]}
-    # Also finds the base backups of interrupted runs. An untrusted record may refer to any of them.
-    for vault in () if listing.untrusted else archive.config.vaults_for_group(DATABASES):
-        plan[vault] = [
-            name for name, created in _base_archives(archive, vault) if name not in needed and created < cutoff
-        ]
+
+    plan = {WAL: [record.name for record in sorted(expired, key=_deletion_order)]}
+    if listing.untrusted:
+        _log.info("keeping the data of all base backups: an untrusted record may refer to any of them")
+        return plan
+
+    # The vaults are listed, so that this also finds the base backups of interrupted runs, which have no record.
+    needed = {record.base.archive for record in listing.records if record.base and record.name not in plan[WAL]}
+    cutoff = now - timedelta(days=archive.days)
+    for vault in archive.config.vaults_for_group(DATABASES):
+        plan[vault] = [name for name in _base_archives_before(archive, vault, cutoff) if name not in needed]
+
     return plan
 
 
-def _base_archives(archive: WalArchive, vault: str) -> Iterator[tuple[str, datetime]]:
+def _find_expired(archive: WalArchive, listing: WalListing, now: datetime) -> list[ArchiveRecord]:
+    # Until the user has decided, the history before a change may be the only good one.
+    undecided_streams: set[str] = set()
+    for history in _configured_histories(archive, listing):
+        if history.changes:
+            _log.info("keeping all WAL of %s: a change of its history is not accepted", history.source)
+            undecided_streams |= history.streams
+
+    expired: list[ArchiveRecord] = []
+    for stream in listing.streams.keys() - undecided_streams:
+        expired += expired_records(listing.streams[stream], archive.days, now)
+
+    _log.info("%d WAL archives have expired: the last %d days do not need them", len(expired), archive.days)
+    return expired
+
+
+def _deletion_order(record: ArchiveRecord) -> int:
+    """Put incremental backups first, then full ones, then WAL, so that no interruption leaves an unusable backup."""
+    if record.base and record.base.parent:
+        return 0
+    if record.base:
+        return 1
+    return 2
+
+
+def _base_archives_before(archive: WalArchive, vault: str, cutoff: datetime) -> Iterator[str]:
     prefix = archive.prefix("base")
+
     with suppress(NoRepository):
         for item in archive.vaults[vault].archives():
-            if item.name.startswith(prefix) and (created := archive_names.point_time(item.name.removeprefix(prefix))):
-                yield item.name, created
+            if not item.name.startswith(prefix):
+                continue
+
+            created = archive_names.point_time(item.name.removeprefix(prefix))
+            if created and created < cutoff:
+                yield item.name
+
+
+def _configured_histories(archive: WalArchive, listing: WalListing) -> list[SourceHistory]:
+    return [read_history(listing, source_of(entry)) for entry in archive.config.wal_databases]

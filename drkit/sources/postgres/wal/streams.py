@@ -1,4 +1,7 @@
-"""The servers that are archived continuously, and the replication connection to their current primary.
+"""The PostgreSQL servers that are archived continuously, and the connection to their current primary.
+
+A *stream* is one PostgreSQL server with its standbys. Its WAL covers all of its databases, so all entries of
+``drkit.yaml`` that lead to the same server share one stream and one replication slot.
 
 For CloudNativePG, a loopback port is relayed through ``pods/exec``, which backups need anyway. TLS runs from end to
 end, and drkit logs in as ``streaming_replica`` with the operator's client certificate, so the Cluster needs no change.
@@ -44,18 +47,26 @@ cat <&3
 kill %1
 wait
 """
+"""Runs in the pod, and connects its standard input and output to PostgreSQL's port."""
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
-_BLOCK = 256 * 1024
+_BLOCK_BYTES = 256 * 1024
 _WATCH_SECONDS = 10.0
+_SELECT_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
 class WalStream:
-    """One server and its entries under ``databases``."""
+    """One PostgreSQL server, and its entries under ``databases`` in ``drkit.yaml``."""
 
     config: Config
     name: str
+    """Such as ``shop`` for a connection string, or ``postgres/main-db`` for a CloudNativePG cluster."""
     entries: tuple[Database, ...]
+
+    @property
+    def base_vault(self) -> str:
+        """The vault that gets the base backups: the first vault of the dumps."""
+        return self.entries[0].vaults[0]
 
     @cached_property
     def _kube(self) -> KubeClient | None:
@@ -65,74 +76,113 @@ class WalStream:
 
     @contextmanager
     def connect(self) -> Iterator[WalPrimary]:
-        """Yield the current primary."""
+        """Yield the current primary, without logging in yet. For CloudNativePG, its tunnel ends with the block."""
         first = self.entries[0]
-        bin_dirs = tuple(self.config.postgresql.bin_dirs)
-        slot = "drkit_" + hashlib.sha256(f"{self.config.cluster.name}/{self.name}".encode()).hexdigest()[:12]
+        slot = "drkit_" + _short_hash(f"{self.config.cluster.name}/{self.name}")
+
         if isinstance(first, CnpgDatabase):
             with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
                 yield primary
-            return
+        else:
+            yield self._dsn_primary(first, slot)
+
+    def _dsn_primary(self, first: DsnDatabase, slot: str) -> WalPrimary:
         address = read_dsn(first, "databases").server_address
 
-        def sources() -> dict[str, str]:
+        def read_sources() -> dict[str, str]:
             current = self._connection_strings(address)
             if source_of(first) not in current:
                 raise SourceFailed(f"{self.name}: its connection string has changed", transient=True)
             return {source: dsn.database for source, dsn in current.items()}
 
         # An application's database comes second: its owner can lock its catalogs, and a session blocks its removal.
-        own = list(self._connection_strings(address).values())
-        logins = [own[0].with_database("postgres"), *own, own[0].with_database("template1")]
-        restored_by = max(entry.restored_by for entry in self.entries if isinstance(entry, DsnDatabase))
-        yield WalPrimary(
-            logins=logins, sources=sources, restored_by=restored_by, label=self.name, slot=slot, bin_dirs=bin_dirs
+        configured = list(self._connection_strings(address).values())
+        logins = [configured[0].with_database("postgres"), *configured, configured[0].with_database("template1")]
+
+        return WalPrimary(
+            logins=logins,
+            sources=read_sources,
+            restored_by=max(entry.restored_by for entry in self.entries if isinstance(entry, DsnDatabase)),
+            label=self.name,
+            slot=slot,
+            bin_dirs=tuple(self.config.postgresql.bin_dirs),
         )
 
     def _connection_strings(self, address: ServerAddress) -> dict[str, Dsn]:
-        """Return those that still lead to this server, by source. A secret can change while ``drkit.yaml`` does not."""
+        """Return, by source, the connection strings that still lead to an address.
+
+        They are read each time, because a secret can change while ``drkit.yaml`` does not.
+        """
         current = {source_of(entry): _try_read_dsn(entry) for entry in self.entries}
         return {source: dsn for source, dsn in current.items() if dsn and dsn.server_address == address}
 
 
 def source_of(entry: Database) -> str:
-    """Return the source of an entry, or the prefix of all sources of a CloudNativePG cluster."""
-    return f"database/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}"
+    """Return the source of an entry, such as ``database/shop``.
 
-
-def _try_read_dsn(entry: Database) -> Dsn | None:
-    try:
-        return read_dsn(entry, "databases") if isinstance(entry, DsnDatabase) else None
-    except ConfigurationError:  # the entry gets a stream of its own, which reports that
-        return None
+    For a CloudNativePG cluster, return the prefix of all its sources, such as ``database/postgres/main-db``.
+    """
+    name = entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name
+    return f"database/{name}"
 
 
 def configured_streams(config: Config) -> list[WalStream]:
-    """Return one stream for each server with ``continuous: true``.
+    """Return one stream for each PostgreSQL server with ``continuous: true``.
 
-    A new stream is named after its first entry. This machine records the name, so that the server keeps its slot and
-    its chain when entries are added, removed, renamed or reordered, or when its address changes.
+    A new stream is named after its first entry. This machine records the name under the server's address and under
+    each of its sources. So the server keeps its slot and its chain when entries are added, removed, renamed or
+    reordered, or when its address changes.
     """
-    servers: dict[str, list[Database]] = {}
+    entries_by_server = _group_by_server(config)
+
+    path = state.state_dir() / WAL / f"{archive_names.slug(config.cluster.name)}.streams.json"
+    file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
+    recorded_names = file.read()
+
+    streams: dict[str, WalStream] = {}
+    current_names: dict[str, str] = {}
+
+    # Servers at a recorded address choose first, so that an entry that has moved away does not take their name along.
+    for server in sorted(entries_by_server, key=lambda server: server not in recorded_names):
+        entries = entries_by_server[server]
+        keys = [server, *map(source_of, entries)]
+        default_name = source_of(entries[0]).removeprefix("database/")
+
+        candidates = [recorded_names[key] for key in keys if key in recorded_names]
+        candidates += [default_name, f"{default_name}-{server}"]
+        name = next(candidate for candidate in candidates if candidate not in streams)
+
+        streams[name] = WalStream(config, name, tuple(entries))
+        current_names |= dict.fromkeys(keys, name)
+
+    if current_names and current_names != recorded_names:
+        file.write(current_names)
+    return list(streams.values())
+
+
+def _group_by_server(config: Config) -> dict[str, list[Database]]:
+    """Return the entries with ``continuous: true``, by a hash of their server's address."""
+    entries: dict[str, list[Database]] = {}
     for entry in config.wal_databases:
         dsn = _try_read_dsn(entry)
         address = repr(dsn.server_address) if dsn else source_of(entry)
-        servers.setdefault(hashlib.sha256(address.encode()).hexdigest()[:12], []).append(entry)
-    path = state.state_dir() / WAL / f"{archive_names.slug(config.cluster.name)}.streams.json"
-    file: StateFile[dict[str, str]] = StateFile(path, dict[str, str], default={})
-    recorded = file.read()
-    streams = dict[str, WalStream]()
-    names = dict[str, str]()
-    for address in sorted(servers, key=lambda address: address not in recorded):
-        keys = [address, *map(source_of, servers[address])]
-        own = keys[1].removeprefix("database/")
-        candidates = (*(recorded[key] for key in keys if key in recorded), own, f"{own}-{address}")
-        name = next(name for name in candidates if name not in streams)
-        streams[name] = WalStream(config, name, tuple(servers[address]))
-        names |= dict.fromkeys(keys, name)
-    if names and names != recorded:
-        file.write(names)
-    return list(streams.values())
+        entries.setdefault(_short_hash(address), []).append(entry)
+
+    return entries
+
+
+def _try_read_dsn(entry: Database) -> Dsn | None:
+    if not isinstance(entry, DsnDatabase):
+        return None
+
+    try:
+        return read_dsn(entry, "databases")
+    except ConfigurationError:  # the entry gets a stream of its own, which reports the error when it connects
+        return None
+
+
+def _short_hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 @contextmanager
@@ -141,18 +191,24 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
     cluster = Ref.parse(name)
     if kube is None:
         raise ConfigurationError(f"{name}: cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}")
+
     with state.workspace(state.state_dir() / "certificates") as directory:
         instance = cnpg.current_primary(kube, cluster)
-        if isinstance(instance, str):
+        if isinstance(instance, str):  # the reason why there is no primary
             raise SourceFailed(f"{cluster}: {instance}", transient=True)
+
         manifest = kube.get(f"{cnpg.ROOT}/namespaces/{cluster.namespace}/clusters/{cluster.name}")
+        image = fields.text(manifest, "status", "image") or fields.text(manifest, "spec", "imageName")
+
         login = {"user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca", "gssencmode": "disable"}
         login |= _write_certificates(kube, cluster, manifest, directory)
-        image = fields.text(manifest, "status", "image") or fields.text(manifest, "spec", "imageName")
+
         with _tunnel(kube, instance) as port:
+            # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
+            dsn = Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused")
+
             yield WalPrimary(
-                # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
-                logins=[Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused")],
+                logins=[dsn],
                 login_hint="check the Cluster's certificates and spec.postgresql.pg_hba",
                 sources=lambda: {f"database/{name}": ""},
                 restored_by=read_restore_id(kube),
@@ -174,62 +230,78 @@ def free_wal_bytes(pod: PodDatabase) -> int | None:
 
 
 def _write_certificates(kube: KubeClient, cluster: Ref, manifest: Object, directory: Path) -> dict[str, str]:
-    files = {}
-    for option, field, suffix, key in (
-        ("sslrootcert", "serverCASecret", "ca", "ca.crt"),
-        ("sslcert", "replicationTLSSecret", "replication", "tls.crt"),
-        ("sslkey", "replicationTLSSecret", "replication", "tls.key"),
-    ):
-        name = fields.text(manifest, "spec", "certificates", field) or f"{cluster.name}-{suffix}"
-        secret = kube.get(f"/api/v1/namespaces/{cluster.namespace}/secrets/{quote(name, safe='')}")
-        state.write_durably(
-            directory / key, base64.b64decode(fields.text(secret, "data", key)).decode(errors="replace")
-        )
-        files[option] = str(directory / key)
-    return files
+    """Write the Cluster's CA and replication certificate to files, and return the libpq parameters that name them."""
+
+    def write_file(secret_name: str, key: str) -> str:
+        secret = kube.get(f"/api/v1/namespaces/{cluster.namespace}/secrets/{quote(secret_name, safe='')}")
+        content = base64.b64decode(fields.text(secret, "data", key))
+        state.write_durably(directory / key, content.decode(errors="replace"))
+        return str(directory / key)
+
+    ca = fields.text(manifest, "spec", "certificates", "serverCASecret") or f"{cluster.name}-ca"
+    client = fields.text(manifest, "spec", "certificates", "replicationTLSSecret") or f"{cluster.name}-replication"
+
+    return {
+        "sslrootcert": write_file(ca, "ca.crt"),
+        "sslcert": write_file(client, "tls.crt"),
+        "sslkey": write_file(client, "tls.key"),
+    }
 
 
 @contextmanager
 def _tunnel(kube: KubeClient, instance: cnpg.PostgresInstance) -> Iterator[int]:
+    """Yield a loopback port that leads to PostgreSQL in the instance's pod."""
     closed = threading.Event()
 
-    def accept() -> None:
-        with suppress(OSError):
-            while True:
-                client, _ = listener.accept()
-                threading.Thread(target=_relay, args=(kube, instance, client, closed), daemon=True).start()
-
-    def watch() -> None:
-        # A node that lost power closes no connection, and an isolated primary keeps answering.
-        while not closed.wait(_WATCH_SECONDS):
-            try:
-                if not cnpg.is_still_running(kube, instance):
-                    closed.set()
-            except DrkitError:  # the tunnel leads through the API server
-                closed.set()
-
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        for work in (accept, watch):
-            threading.Thread(target=work, daemon=True).start()
+        threading.Thread(target=_accept_clients, args=(kube, instance, listener, closed), daemon=True).start()
+        threading.Thread(target=_close_when_replaced, args=(kube, instance, closed), daemon=True).start()
+
         try:
-            yield listener.getsockname()[1]
+            _, port = listener.getsockname()
+            yield port
         finally:
             closed.set()
             listener.shutdown(socket.SHUT_RDWR)
 
 
+def _accept_clients(
+    kube: KubeClient, instance: cnpg.PostgresInstance, listener: socket.socket, closed: threading.Event
+) -> None:
+    with suppress(OSError):  # the listener was shut down
+        while True:
+            client, _ = listener.accept()
+            threading.Thread(target=_relay, args=(kube, instance, client, closed), daemon=True).start()
+
+
+def _close_when_replaced(kube: KubeClient, instance: cnpg.PostgresInstance, closed: threading.Event) -> None:
+    """Keep asking the API server: a node without power closes no connection, and an isolated primary still answers."""
+    while not closed.wait(_WATCH_SECONDS):
+        try:
+            if not cnpg.is_still_running(kube, instance):
+                closed.set()
+        except DrkitError:  # the tunnel leads through the API server too
+            closed.set()
+
+
 def _relay(kube: KubeClient, instance: cnpg.PostgresInstance, client: socket.socket, closed: threading.Event) -> None:
+    """Pass bytes between a client and the pod, until one of them or the tunnel closes."""
     argv = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT])
+
     with (
         client,
         suppress(DrkitError, OSError),  # libpq reports the closed connection
         kube.execute(instance.cluster.namespace, instance.pod, cnpg.CONTAINER, argv, stdin=True) as remote,
     ):
         while not closed.is_set():
-            for ready in select.select([client.fileno(), remote.fileno()], [], [], 1.0)[0]:
-                if not (block := os.read(ready, _BLOCK)):
+            readable, _, _ = select.select([client.fileno(), remote.fileno()], [], [], _SELECT_SECONDS)
+
+            for descriptor in readable:
+                block = os.read(descriptor, _BLOCK_BYTES)
+                if not block:
                     return
-                if ready == client.fileno():
+
+                if descriptor == client.fileno():
                     remote.write(block)
                 else:
                     client.sendall(block)

@@ -17,7 +17,7 @@ from drkit.sources.postgres.wal.archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.archiver import resume_segment
 from drkit.sources.postgres.wal.format import WalReader
 from drkit.sources.postgres.wal.history import DumpChoice, choose_recovery, find_divergence, read_history
-from drkit.sources.postgres.wal.marks import ServerProfile, WalMark
+from drkit.sources.postgres.wal.marks import RecentCommits, ServerProfile, WalMark
 from drkit.sources.postgres.wal.spool import WalSpool
 from drkit.sources.postgres.wal.windows import (
     ArchiveRecord,
@@ -55,6 +55,15 @@ def batch(day: int, suffix: str = "") -> ArchiveRecord:
 def base(day: int, parent: str = "") -> ArchiveRecord:
     backup = BaseBackup(vault="databases", archive="", start=mark(day), end=mark(day), parent=parent)
     return record(f"base {day}", day, base=backup)
+
+
+def test_the_commits_of_a_mark_are_stored_as_an_array() -> None:
+    stored = mark(1, commits=RecentCommits(oldest_xid=3, newest_xid=9, committed=5)).model_dump_json()
+    assert '"commits":[3,9,5]' in stored
+
+    commits = WalMark.model_validate_json(stored).commits
+    assert commits is not None
+    assert commits.newest_xid == 9
 
 
 def test_segment_names_follow_the_history() -> None:
@@ -145,9 +154,9 @@ def test_any_bytes_can_be_read_as_wal(
 ) -> None:
     path = tmp_path_factory.mktemp("wal") / mark(1).segment_name(1)
     path.write_bytes(struct.pack("<8xQ8xI13xB", SEGMENT, length, manager) + rest)
-    for entry in WalReader(path.parent, [path.name], mark(1)).entries(SEGMENT):
-        assert SEGMENT < entry.end <= 2 * SEGMENT
-        assert not ((entry.time or entry.database) and entry.is_intact)
+    for wal_record in WalReader(path.parent, [path.name], mark(1)).records(SEGMENT):
+        assert SEGMENT < wal_record.end <= 2 * SEGMENT
+        assert not ((wal_record.time or wal_record.database) and wal_record.is_intact)
 
 
 def test_retention_keeps_the_base_before_the_cutoff_and_its_parent() -> None:
